@@ -1,4 +1,4 @@
-"""A web server on loopback that serves a folder, both as plain files and as the Hub dataset `owner/code`."""
+"""A loopback web server that serves a folder, as plain files, the bucket `files` and the Hub dataset `owner/code`."""
 
 import hashlib
 import json
@@ -21,6 +21,7 @@ class DataServer(ThreadingHTTPServer):
         signature: If set, the query that plain files need.
         sent: The name, start and size of every range of a file that was sent.
         authorised: The paths that were requested with a token.
+        other_objects: Further entries for the listing of a bucket, like those of `tree`.
     """
 
     request_queue_size = 128
@@ -30,7 +31,7 @@ class DataServer(ThreadingHTTPServer):
         self.folder, self.page_size, self.endpoint = folder, page_size, f"http://127.0.0.1:{self.server_port}"
         self.fault, self.signature, self.has_ranges = lambda path: None, "", True
         self.sent, self.num_pages, self.num_failed = [], 0, 0
-        self.authorised = []
+        self.authorised, self.other_objects = [], []
         self._tree = None
 
     def __enter__(self):
@@ -96,6 +97,8 @@ class _Handler(BaseHTTPRequestHandler):
         server.num_failed += bool(fault)
         if isinstance(fault, int):
             self.answer(fault)
+        elif "list-type" in query:
+            self.send_keys(query["prefix"][0])
         elif match := re.fullmatch(r"/(files|cdn)/(.*)", path):
             is_refused = match[1] == "files" and url.query != server.signature
             self.answer(403) if is_refused else self.send_file(match[2], is_cut=fault == "cut")
@@ -114,6 +117,17 @@ class _Handler(BaseHTTPRequestHandler):
             self.answer(200, json.dumps({"id": DATASET, "sha": COMMIT}).encode())
 
     do_HEAD = do_POST = do_GET  # noqa: N815
+
+    def send_keys(self, prefix):
+        """Answer as S3 does for a listing of the bucket `files`."""
+        files = [one for one in self.server.tree() if one["type"] == "file"] + self.server.other_objects
+        entries = (
+            f"<Contents><Key>{one['path']}</Key><Size>{one['size']}</Size><ETag>{one['oid']}</ETag>"
+            "<LastModified>2020-01-01T00:00:00Z</LastModified></Contents>"
+            for one in files
+            if one["path"].startswith(prefix)
+        )
+        self.answer(200, f"<ListBucketResult>{''.join(entries)}</ListBucketResult>".encode())
 
     def send_page(self, folder, query, url):
         server, prefix = self.server, f"{folder}/".lstrip("/")

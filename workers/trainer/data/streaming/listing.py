@@ -24,6 +24,7 @@ from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.records.values import common_prefix
 from isles.workers.trainer.data.settings import DataSettings, is_url
 from isles.workers.trainer.data.sources import NoFilesError, choose_splits, local_text_splits, text_splits_by_name
+from isles.workers.trainer.data.streaming.retry import SourceError
 from isles.workers.trainer.data.streaming.stores import BucketStore, File, FolderStore, Store, WebStore
 
 NUMBER_RANGE: Final = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}")
@@ -182,10 +183,15 @@ def _list_bucket(label: str, scheme: str, location: str) -> tuple[Store, list[Fi
     if fixed != key:
         patterns = (name, name.replace("**/", ""))
         return store, [file for file in store.list("") if any(fnmatchcase(file.name, one) for one in patterns)]
-    if name and (file := store.find(name)) is not None and file.size:  # some servers describe a folder as empty
-        return store, [file]
-    store = BucketStore(label, scheme, bucket, f"{key}/" if name else key)
-    return store, store.list("")
+    folder = BucketStore(label, scheme, bucket, f"{key}/" if name else key)
+    try:
+        if name and (file := store.find(name)) is not None and file.size:  # some servers describe a folder as empty
+            return store, [file]
+    except SourceError:  # a policy for `web/*` does not cover the object `web`
+        if files := folder.list(""):
+            return folder, files
+        raise
+    return folder, folder.list("")
 
 
 def _list_web(url: str, label: str) -> tuple[Store, list[File]]:

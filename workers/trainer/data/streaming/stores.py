@@ -164,10 +164,15 @@ class BucketStore(Store):
 
     @contextmanager
     def _errors(self, what: str) -> Iterator[None]:
-        from obstore.exceptions import BaseError
+        from obstore.exceptions import BaseError, InvalidPathError
 
         try:
             yield
+        except InvalidPathError as error:  # one such key fails a whole listing
+            raise SourceError(
+                f"Cannot read {what}: {str(error).splitlines()[0]!r}. Rename or delete that object, or name a folder "
+                "that does not contain it."
+            ) from None
         except (BaseError, OSError) as error:
             cause = s3.cause_of(error)
             if s3.is_refusal(cause):

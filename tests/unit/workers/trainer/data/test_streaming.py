@@ -438,6 +438,32 @@ def test_numbered_urls_are_one_source_and_their_signature_stays_secret(stream, w
     assert "5ecre7" not in f"{caught.value} {caplog.text} {data.summary} {data.pinned} {data.mixture.labels}"
 
 
+@pytest.fixture
+def bucket(server, write, monkeypatch):
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name, value in {"ENDPOINT_URL": server.endpoint, "ACCESS_KEY_ID": "id", "SECRET_ACCESS_KEY": "key"}.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+    write("served/web/a.jsonl", FILES["a.jsonl"])
+    return server
+
+
+def test_a_policy_for_a_folder_suffices_without_a_final_slash(stream, bucket):
+    bucket.fault = lambda path: 403 if path in ("/files/web", "/files/secret.jsonl") else None
+    assert_read_once(stream("s3://files/web"))
+    with pytest.raises(UsageError, match=r"403.*AWS_ACCESS_KEY_ID"):
+        stream("s3://files/secret.jsonl")
+
+
+@pytest.mark.parametrize("key", ["web/logs//job.txt", "web/../job.txt"])
+def test_a_key_that_fails_a_listing_is_named_at_once(stream, bucket, key):
+    requests = []
+    bucket.fault, bucket.other_objects = requests.append, [{"path": key, "size": 1, "oid": "1"}]
+    with pytest.raises(UsageError, match=f"{key}.*Rename or delete"):
+        stream("s3://files/web/*.jsonl")
+    assert len(requests) == 1
+
+
 def test_a_gs_object_is_read_with_the_variables_of_its_client(stream, write, server, monkeypatch):
     for name in [name for name in os.environ if name.startswith("GOOGLE_")]:
         monkeypatch.delenv(name)
