@@ -77,7 +77,8 @@ def measure_device(device: torch.device, environment: Mapping[str, str] = os.env
         free, total = torch.cuda.mem_get_info(device)
         idle_bytes = 3 * CONTEXT_BYTES  # what this process and a desktop take
         if is_integrated := bool(torch.cuda.get_device_properties(device).is_integrated):
-            free = max(free, min(total, free_memory().available))  # CUDA counts the page cache as used
+            # CUDA counts the page cache as used, whereas HIP can report more than the host has left.
+            free = (min if torch.version.hip else max)(free, min(total, free_memory().available))
             idle_bytes = total // 2  # all of the host's programs count as well
         free += torch.cuda.memory_reserved(device)
         is_busy = num_listed > 0 or total - free > idle_bytes

@@ -149,6 +149,16 @@ def test_a_card_that_fits_only_the_worker_goes_to_the_worker(llama_8b, monkeypat
         evaluator_model.should_offload(task, EvaluatorSettings(), torch.device("cuda"))
 
 
+@pytest.mark.parametrize(("hip_free", "free"), [(93, 82), (70, 70)])
+def test_an_integrated_amd_gpu_has_no_more_free_memory_than_its_host(monkeypatch, hip_free, free):
+    monkeypatch.setattr(torch.version, "hip", "7.2")
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: Mock(is_integrated=1))
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (hip_free * GIB, 120 * GIB))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 0)
+    monkeypatch.setattr(device_memory, "free_memory", lambda: Mock(available=82 * GIB))
+    assert device_memory.measure_device(torch.device("cuda"), {}).free == free * GIB
+
+
 @pytest.mark.parametrize(("is_integrated", "free", "is_busy"), [(1, 100 * GIB, False), (0, GIB, True)])
 def test_the_page_cache_counts_as_free_only_on_an_integrated_gpu(monkeypatch, is_integrated, free, is_busy):
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: Mock(is_integrated=is_integrated))
