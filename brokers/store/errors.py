@@ -47,6 +47,10 @@ class StoreFencedError(StoreError):
     """Another process has taken the broker lease, so this one can no longer use the store."""
 
 
+class SnapshotLostError(StoreError):
+    """A closed index has changed while it was read. A new snapshot will work."""
+
+
 class StoreIntegrityError(StoreError):
     """The index refused a statement. Only the innermost transaction is rolled back."""
 

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TypeAlias
 
 from isles.brokers.store.blobs import FolderBlobs, MemoryBlobs
 from isles.brokers.store.errors import incomplete_copy
-from isles.brokers.store.sqlite.index import SqliteIndex
-from isles.brokers.store.sqlite.snapshot import copy_index
+from isles.brokers.store.sqlite.snapshot import SqliteSnapshot
 from isles.brokers.store.store import BLOBS_NAME, INCOMPLETE, INDEX_NAME, Store
 from isles.brokers.store.urls import IndexUrl, is_url
 from isles.proto.errors import UsageError
@@ -47,7 +45,10 @@ def store_of(run: Path) -> Path:
 
 @contextmanager
 def read_store(place: Place) -> Iterator[Store]:
-    """Open a snapshot of the index, with the blobs for reading. A live broker may delete blobs meanwhile."""
+    """Open a snapshot of the index, with the blobs for reading. A live broker may delete blobs meanwhile.
+
+    Reads raise SnapshotLostError if a stopped run's folder store is opened for writing meanwhile.
+    """
     if isinstance(place, IndexUrl):
         from isles.brokers.store.shared import SharedStore
 
@@ -56,10 +57,8 @@ def read_store(place: Place) -> Iterator[Store]:
         return
     folder = store_of(place)
     blobs = FolderBlobs(folder / BLOBS_NAME) if (folder / BLOBS_NAME).is_dir() else MemoryBlobs()
-    with TemporaryDirectory(prefix="isles-") as temporary:
-        copy_index(folder / INDEX_NAME, copy := Path(temporary, INDEX_NAME))
-        with closing(Store(SqliteIndex(copy, shown=folder / INDEX_NAME), blobs)) as store:
-            yield store
+    with closing(Store(SqliteSnapshot(folder / INDEX_NAME), blobs)) as store:
+        yield store
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
-from isles.brokers.store.sqlite.restore_guard import mark_closed, mark_open, refuse_replaced_index
+from isles.brokers.store.sqlite.restore_guard import log_of, mark_closed, mark_open, refuse_replaced_index
 from isles.proto.errors import StoreError, UsageError
 from isles.proto.runtime.private_folders import IGNORE_FILE, make_private
 
@@ -105,7 +105,7 @@ class Store:
         """Close the store and release its lock. Idempotent."""
         self.blobs.close()
         self.index.close()
-        if self.path is not None:
+        if self.path is not None and not log_of(self.path).exists():  # a reader keeps the log from being deleted
             mark_closed(self.path)
         if self.lock is not None:
             self.lock.release()

@@ -1,7 +1,7 @@
 """Copy a live or stopped run from one store to another, on any back end.
 
 The target is marked as incomplete, receives the blobs of a snapshot, and then gets that snapshot's index in one atomic
-step that ends the marking. If the broker prunes a blob first, the copy continues from a newer snapshot.
+step that ends the marking. If a broker starts or prunes a blob first, the copy continues from a newer snapshot.
 A blob that two snapshots both lack is lost, which stops the copy only if the run cannot resume without it.
 """
 
@@ -11,18 +11,20 @@ import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from isles.brokers.store.blobs import BlobStore, DiskFullError, FolderBlobs, MissingBlobError
+from isles.brokers.store.errors import SnapshotLostError
 from isles.brokers.store.index import ALLOW_LIST, RUN_RECORD
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.places import Place, read_store
 from isles.brokers.store.sql.index import SqlIndex
 from isles.brokers.store.sqlite.index import SqliteIndex
+from isles.brokers.store.sqlite.restore_guard import log_of
 from isles.brokers.store.store import BESIDE_STORE, BLOBS_NAME, INCOMPLETE, INDEX_NAME, Store
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.ops.audit.lost_blobs import needed_to_resume
@@ -77,7 +79,7 @@ def _copy(source: Place, target: Store, on_progress: OnProgress) -> Copied:
     copied: set[str] = set()
     failed: dict[str, str] = {}
     for _ in range(SNAPSHOTS_MAX):
-        with read_store(source) as snapshot:
+        with suppress(SnapshotLostError), read_store(source) as snapshot:
             before, failed = failed, _copy_blobs(snapshot, target.blobs, copied, on_progress)
             in_use = failed.keys() - {blob.digest for blob, _ in snapshot.index.unused_blobs()}
             lost = frozenset(in_use & before.keys())
@@ -175,7 +177,7 @@ def _folder(folder: Path) -> Iterator[Store]:
             old.unlink()
         with closing(Store(SqliteIndex(staging / INDEX_NAME), FolderBlobs(folder / BLOBS_NAME))) as store:
             yield store
-        if (staging / f"{INDEX_NAME}-wal").exists():  # closing hides a failed checkpoint
+        if log_of(staging / INDEX_NAME).exists():  # closing hides a failed checkpoint
             raise StoreError(f"Cannot finish the index in {folder}. Check the free disk space, then copy again.")
         files.rename(staging / INDEX_NAME, folder / INDEX_NAME)
         files.sync_folder(folder)

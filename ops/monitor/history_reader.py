@@ -18,7 +18,7 @@ from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.index import DamagedEntryError
 from isles.brokers.store.local.lock import keep_writers_out
 from isles.brokers.store.places import Place, read_store, store_of
-from isles.brokers.store.sqlite.snapshot import connect_in_place
+from isles.brokers.store.sqlite.snapshot import SqliteSnapshot
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME
 from isles.brokers.store.urls import IndexUrl
 from isles.ops.monitor.client import BrokerEndpoint, key_in
@@ -243,8 +243,7 @@ def open_history(
 def index_snapshot(run: Place) -> Iterator[StoreHistoryReader]:
     """Open a consistent snapshot of a run's index, even while a broker is writing.
 
-    The index is copied in one read transaction, which does not block the broker. Raises UsageError if there is no store
-    or its index cannot be read or copied.
+    It does not block the broker. Raises UsageError if there is no store or its index cannot be read.
     """
     with closing(StoreHistoryReader(run if isinstance(run, IndexUrl) else store_of(run), is_snapshot=True)) as reader:
         yield reader
@@ -255,12 +254,12 @@ def check_index(run: Path) -> None:
     store = store_of(run)
     path = (store / INDEX_NAME).resolve()
     try:
-        with closing(connect_in_place(path)) as database:
-            found = str(database.execute("PRAGMA integrity_check(1)").fetchone()[0])
-    except sqlite3.OperationalError:
-        return  # cannot be opened or read: the next reader reports a more specific error
-    except sqlite3.DatabaseError as error:
-        found = str(error)
+        with closing(SqliteSnapshot(path)) as snapshot:
+            found = snapshot.check_integrity()
+    except (UsageError, sqlite3.Error) as error:
+        if type(cause := error.__cause__ or error) is not sqlite3.DatabaseError:
+            return  # cannot be opened or read: the next reader reports a more specific error
+        found = str(cause)
     if found != "ok":
         raise StoreError(
             f"The index {path} is damaged ({' '.join(found.split())}). Restore the store folder from a backup; "

@@ -149,7 +149,7 @@ class RunSource:
         if self._link is not None and self._link.endpoint != endpoint:
             self._disconnect()
         if not folder.is_running:
-            self._publish(read_stored_run(folder.path))
+            self._publish(read_stored_run(folder.path, wants_newest=self._wants_newest))
         elif endpoint is not None and self._link is None:
             self._link = self._connect(endpoint)
 

@@ -33,11 +33,11 @@ NO_BROKER: Final = "0" * 16
 """The broker incarnation in the status of a stored run."""
 
 
-def read_stored_run(folder: Path) -> RunView:
+def read_stored_run(folder: Path, *, wants_newest: bool = False) -> RunView:
     """Read a run folder or store. Raises UsageError if it is neither, or StoreError if it is damaged."""
     with read_store(folder) as store:
         try:
-            return view_of_index(store.index, str(folder))
+            return view_of_index(store.index, str(folder), wants_newest=wants_newest)
         except (sqlite3.Error, DamagedEntryError, ValueError) as error:
             raise StoreError(
                 f"Cannot read the index of {folder} ({type(error).__name__}). Run {advised('check')} on it, or "
@@ -45,13 +45,16 @@ def read_stored_run(folder: Path) -> RunView:
             ) from error
 
 
-def view_of_index(index: Index, place: str) -> RunView:
+def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> RunView:
+    """Build the view. With `wants_newest`, read only the last page of reports, as a broker would send it."""
     builder, stored = ViewBuilder(place), read_telemetry(index)
     record, heads, learners = ledger.run_record(index), index.heads(), _learners(index)
     builder.add_telemetry(marked(stored.samples, record), stored.events)
     times = [0.0, *(one.unix for one in stored.samples[-1:]), *(one.unix for one in stored.events[-1:])]
     sites = SiteReports(index).stored_table(record)
-    while reports := index.reports(builder.request().reports_after, REPORTS_MAX, REPORTS_BYTES_MAX):
+    while reports := index.reports(
+        builder.request().reports_after, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=wants_newest
+    ):
         builder.add_reports(marked(reports, record), sites)
         times.append(reports[-1].unix)
     validations = stored_validations(index, record)

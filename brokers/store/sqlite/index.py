@@ -17,6 +17,8 @@ from isles.brokers.store.sql.schema import META, SCAN_ROWS, SCHEMA, check_format
 from isles.proto.errors import StoreError
 
 IN_MEMORY: Final = ":memory:"
+LOG_BYTES_KEPT: Final = 64 << 20
+"""Size to which the WAL shrinks again, after a slow reader such as `isles store copy` has made it grow."""
 
 
 def connect(path: Path | str) -> sqlite3.Connection:
@@ -27,6 +29,7 @@ def connect(path: Path | str) -> sqlite3.Connection:
         database.execute("PRAGMA journal_mode=WAL")
         database.execute("PRAGMA synchronous=FULL")
         database.execute("PRAGMA temp_store=MEMORY")
+        database.execute(f"PRAGMA journal_size_limit={LOG_BYTES_KEPT}")
     except sqlite3.Error:
         database.close()
         raise
@@ -36,18 +39,18 @@ def connect(path: Path | str) -> sqlite3.Connection:
 class SqliteIndex(SqlIndex):
     """The tables of `Index`; `IN_MEMORY` as the path for tests and simulations."""
 
-    def __init__(self, path: Path | str, *, shown: Path | None = None) -> None:
-        """Open or create the file, which errors call `shown`. Raises StoreError if its format is unknown."""
+    def __init__(self, path: Path | str) -> None:
+        """Open or create the file. Raises StoreError if its format is unknown."""
         try:
             self._db = connect(path)
             # Nobody closes an index in memory, or one that failed to open. At the exit, a thread may still use it.
             weakref.finalize(self, self._db.close).atexit = False
             super().__init__(self._db)
-            check_format(self._format(), shown or path)
+            check_format(self._format(), path)
             self._db.executescript(SCHEMA)
         except sqlite3.DatabaseError as error:
             text = (
-                f"the index {shown or path} cannot be opened ({error}): if the file is damaged, restore the store "
+                f"the index {path} cannot be opened ({error}): if the file is damaged, restore the store "
                 "folder from a copy; nothing in it was changed"
             )
             raise store_error(text, error, Path(path).parent) from error

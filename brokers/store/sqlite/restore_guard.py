@@ -32,9 +32,14 @@ class Numbered(Protocol):
         """Write the number to the main file, not just the WAL. Do nothing if the disk is full."""
 
 
+def log_of(index: Path) -> Path:
+    """Return the path of the index's WAL."""
+    return index.with_name(f"{index.name}-wal")
+
+
 def refuse_replaced_index(index: Path) -> None:
     """Raise UsageError if the WAL belongs to a different index. Call before opening the index."""
-    log = index.with_name(f"{index.name}-wal")
+    log = log_of(index)
     marks = {path.name for path in index.parent.glob(f"{PREFIX}*")}
     if marks and log.exists() and log.stat().st_size and f"{PREFIX}{_number(index)}" not in marks:
         raise UsageError(

@@ -339,9 +339,9 @@ def test_snapshot_of_a_live_store_is_consistent_and_blocks_no_writer(store: Path
         broker.close()
 
 
-def test_failed_index_copy_gives_a_clear_error(store: Path) -> None:
+def test_an_unreadable_index_gives_a_clear_error(store: Path) -> None:
     (store / "index.sqlite").write_bytes(b"no index at all" * 100)
-    message = r"The index of .* cannot be copied to .* \(file is not a database\)"
+    message = r"The index of .* cannot be read \(file is not a database\)"
     with pytest.raises(UsageError, match=message), index_snapshot(store):
         pytest.fail("there is nothing to read")
 
@@ -387,11 +387,12 @@ def test_damaged_record_gives_a_clear_error(store: Path) -> None:
 
 
 def test_blobs_that_are_missing_or_too_long_are_refused(store: Path) -> None:
+    with closing(StoreHistoryReader(store)) as reader, pytest.raises(PayloadError, match="is not in the store"):
+        reader.read(BLOB, bytes_max=10)
+    with closing(Store.open(store)) as writer:
+        writer.index.put_blob(BLOB, 1.0)
     reader = StoreHistoryReader(store)
     try:
-        with pytest.raises(PayloadError, match="is not in the store"):
-            reader.read(BLOB, bytes_max=10)
-        reader._store.index.put_blob(BLOB, 1.0)
         with pytest.raises(PayloadError, match=r"is missing in .*blobs"):
             reader.read(BLOB, bytes_max=10)
         with pytest.raises(PayloadError, match="has 4 bytes, expected at most 3"):
