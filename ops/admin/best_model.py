@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from isles.ops.admin.export import read_description
+from isles.ops.admin.withheld import with_secrets
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 from isles.proto.messages import ReportInfo
@@ -62,6 +63,7 @@ class KeptModel(ABC):
 
         try:
             record = self._read_record()
+            record = record.model_copy(update={"task_settings": with_secrets(record.task_settings, self.run_dir)})
             opened = safe_open(file, "pt")  # which stays readable if the evaluator replaces the folder
         except (OSError, ValueError, SafetensorError) as error:
             raise UsageError(f"The model in {self.folder} is damaged: {error}") from error

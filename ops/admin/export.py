@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from isles.brokers.store.urls import IndexUrl
+from isles.ops.admin.withheld import keep_prompt
 from isles.ops.format import amount
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.run_dir import RunFolder
@@ -178,6 +179,8 @@ def write_model(
         parameters.load_into(model)
         save_folder(task, model.eval(), parameters, output)
         return f"wrote the model to {output}"
+    if file is not None:  # both forms are written only among a run's results
+        keep_prompt(record.task_settings, file.parent)
     save_pretrained(
         task.pretrained,
         parameters,

@@ -9,7 +9,7 @@ from typing import Any
 
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
-from isles.proto.config.credentials import REDACTED, is_secret_name, redact_all, without_secrets
+from isles.proto.config.credentials import REDACTED, is_secret_name, redact_all, secret_settings, without_secrets
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import UsageError
 from isles.proto.messages import RunState
@@ -54,7 +54,8 @@ def described_settings(description: Mapping[str, Any]) -> dict[str, Scalar]:
     for name, value in description["task_settings"].items():
         if not name.startswith("meta_"):
             shown = redact_all(without_secrets(value), os.environ) if isinstance(value, str) else value
-            found[f"task.{name}"] = REDACTED if value and is_secret_name(name) else shown
+            is_secret = (value and is_secret_name(name)) or secret_settings({name: shown})
+            found[f"task.{name}"] = REDACTED if is_secret else shown
         elif name.endswith("_digest"):  # the other entries come from the data, such as its system prompt
             found[name.removeprefix("meta_")] = value
     return {key: value for key, value in found.items() if value is not None and str(value).strip("\n")}

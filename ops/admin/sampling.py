@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from isles.ops.admin.export import local_settings, read_description
+from isles.ops.admin.withheld import read_prompt, with_secrets
 from isles.proto.errors import UsageError
 from isles.proto.run.local_tensors import missing_tensors
 from isles.workers.trainer.tasks.kinds import kind_of
-from isles.workers.trainer.tasks.sharing import adopt, adopt_custom
+from isles.workers.trainer.tasks.sharing import WITHHELD_PROMPT, adopt, adopt_custom
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -38,7 +39,9 @@ def continuation(
     run_dir = run_dir or path.parent
     description, tensors = read_parameters(path)
     trained_on = str(description["task"])
-    settings = description["task_settings"]
+    settings = with_secrets(description["task_settings"], run_dir)
+    if system is None and WITHHELD_PROMPT in settings:
+        system = read_prompt(run_dir)
     if kind_of(task).is_built_in and kind_of(trained_on).needs_model:
         own = local_settings(run_dir, chat_template=chat_template) | {"trust_remote_code": trust_remote_code}
         task, settings = trained_on, adopt(settings, own)

@@ -19,9 +19,9 @@ from isles.workers.trainer.training.saved_models import (
     BEST_FOLDER,
     FINISHED_PREFIX,
     FOLDER_DESCRIPTION,
-    RECORD_FILE,
     earlier_bests,
     read_best,
+    write_record_file,
 )
 
 
@@ -35,7 +35,7 @@ def keep_finished(folder: RunFolder, record: RunRecord | None = None) -> None:
         with _replacing(target) as partial:
             _copy((folder.model_dir, folder.model, folder.summary), partial)
             if record is not None:
-                (partial / RECORD_FILE).write_text(record.model_dump_json(), encoding="utf-8")
+                write_record_file(record, partial)
 
 
 def earlier_results(folder: RunFolder, present: Summary) -> list[tuple[RunFolder, Summary]]:

@@ -22,7 +22,15 @@ from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.models.adapter_files import local_base_of
 from isles.workers.trainer.tasks.base import BaseTask
 from isles.workers.trainer.tasks.settings import TaskSettings
-from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED, INPUT_PATHS, MODEL_ONLY, SOURCES
+from isles.workers.trainer.tasks.sharing import (
+    ALWAYS_RECORDED,
+    CUSTOM_OWN,
+    INPUT_PATHS,
+    LOCAL,
+    MODEL_ONLY,
+    SOURCES,
+    refuse_secrets,
+)
 from isles.workers.trainer.training.run_plan import check_streaming_budget, plan_budget
 from isles.workers.trainer.training.run_task import (
     data_messages,
@@ -63,6 +71,7 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
     has_files = kind.is_built_in and any(own.get(key) for key in ("corpus", *SOURCES))
     if record is None:
         check_streaming_budget(config)
+        refuse_secrets({key: own[key] for key in own if key not in CUSTOM_OWN | LOCAL})  # before config.toml has them
     if kind.is_built_in and not kind.needs_model:
         config.section("task", TaskSettings).refuse(MODEL_ONLY, "needs --model.")
     if not has_files and not kind.needs_model and run.epochs is None:

@@ -15,6 +15,17 @@ _WEB_SECRET: Final = re.compile(r"(?<=://)[^\s/?@]+(?=@)|(?<=\?)[^\s'\"]*=[^\s'\
 _WEB_URL: Final = re.compile(r"(?:https?|gs)://\S+", re.IGNORECASE)
 _TOKEN: Final = re.compile(r"\bhf_[A-Za-z0-9]{20,}|(?<=\bBearer )[\w.~+/=-]+")
 _SECRET_VARIABLE: Final = re.compile(r"TOKEN$|SECRET|PASSWORD|(API|ACCESS)_KEY")
+_SECRET_SETTING: Final = re.compile(
+    r"""
+      (secret|passw(or)?d|(api|access|secret)[_-]?key)=.{4}
+    | (token|\bsig|signature)=((?=\S*\d)[\w.~+/=:%-]{8}|[\w-]{20})  # not eos_token=<|im_end|>
+    | key=(?![/~.])(?=\S*\d)[\w.~+/=:-]{20}                          # neither a column nor a path
+    | ://([^\s/@:]*:(?!\d+/|\*\*\*@)[^\s@]+|[\w-]{20,})@             # not a port, nor a user alone
+    | \bhf_[a-z0-9]{20} | \bBearer\ \S{16} | PRIVATE\ KEY-----
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches NAME=VALUE. Narrower than the others, because a false match refuses a setting or loses its value."""
 SECRET_LENGTH_MIN: Final = 8
 """A shorter value, such as `1` or `true`, is a switch."""
 
@@ -41,6 +52,16 @@ def redact(text: str) -> str:
 def is_secret_name(name: str) -> bool:
     """Return whether a setting is named like a variable that holds a secret."""
     return bool(_SECRET_VARIABLE.search(name.upper()))
+
+
+def secret_settings(settings: Mapping[str, object]) -> dict[str, str]:
+    """Return those of a task's settings that hold a key or a password, each with `REDACTED` as its value."""
+    given = ((name, value) for name, value in settings.items() if type(value) in (str, int))
+    return {
+        name: REDACTED
+        for name, value in given
+        if not name.startswith("meta_") and _SECRET_SETTING.search(f"{name}={value}")
+    }
 
 
 def redact_all(text: str, environment: Mapping[str, str]) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from isles.proto.config.credentials import secret_settings
 from isles.proto.rules.automatic import AUTO, AUTOMATIC, without_fixed
 from isles.proto.rules.sizing import choose_num_fragments
 from isles.proto.run.features import ABSOLUTE_BUFFERS, AUTO_INTERVAL, PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
@@ -72,7 +73,7 @@ class NewRun:
             manifest_digest=manifest.digest,
             manifest=manifest.to_text(),
             task=self.task,
-            task_settings=self.task_settings,
+            task_settings={**self.task_settings, **secret_settings(self.task_settings)},
             corpus_digest=self.corpus_digest,
             min_rounds=AUTO,
             epochs=self.epochs,

@@ -101,6 +101,10 @@ class CausalLanguageTask(PretrainedTask, TextTask):
         entries |= {FROM_QLORA_MERGE: True} if self._is_from_qlora_merge else {}
         return entries | ({TEMPLATE_DIGEST: self._template_digest} if self._template else {})
 
+    @property
+    def _default_prompt(self) -> str:
+        return ChatExamples(self._tokenizer).default_system_prompt if self._is_chat else ""
+
     @cached_property
     def _stop_tokens(self) -> list[int]:
         """The tokens that end the trained replies."""

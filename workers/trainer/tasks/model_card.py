@@ -19,9 +19,12 @@ from isles.workers.trainer.tasks.sharing import (
     FROM_QLORA_MERGE,
     HUB_PREFIXES,
     MODEL_KIND,
+    PROMPT_FILE,
     SEQ2SEQ,
     SOURCES,
+    WITHHELD_PROMPT,
     implied,
+    published,
     recorded_system_prompt,
 )
 
@@ -53,7 +56,7 @@ def model_card(
     `is_rounded` says that the weights were then rounded to 16 bits, so that `loss` is not theirs. `num_validated`
     is the number of examples behind `loss`, if known.
     """
-    settings = record.task_settings
+    settings = published(record.task_settings)
     is_continued = bool(settings.get(CONTINUES_ADAPTER))
     source = "base_model" if is_continued else "model"
     model, adapter = _hub_name(settings.get(source), "model"), _hub_name(settings.get("model"), "model")
@@ -112,23 +115,21 @@ def model_card(
 
 
 def _system_prompt_section(settings: Mapping[str, Scalar]) -> list[str]:
-    if not (prompt := recorded_system_prompt(settings)):
+    if not (prompt := recorded_system_prompt(settings)) and WITHHELD_PROMPT not in settings:
         return []
     examples = "sampled" if settings.get("streaming") else "training"
-    usage = "Send it with every request: a server may not add the chat template's default."
+    usage = "Send it with every request" + (": a server may not add the chat template's default." if prompt else ".")
     if not settings.get("meta_is_chat"):
         usage = "Put it and an empty line before every prompt."
+    heading = ["", "## System prompt", ""]
+    if not prompt:
+        return [
+            *heading,
+            f"**This model needs the system prompt that every {examples} example had.** {usage}",
+            f"It is not published here. The run's owner has it in `{PROMPT_FILE}` in the run folder.",
+        ]
     fence = "`" * max([3, *(len(run) + 1 for run in re.findall("`+", prompt))])
-    return [
-        "",
-        "## System prompt",
-        "",
-        f"Every {examples} example had this one. {usage}",
-        "",
-        f"{fence}text",
-        prompt,
-        fence,
-    ]
+    return [*heading, f"Every {examples} example had this one. {usage}", "", f"{fence}text", prompt, fence]
 
 
 def _hub_name(setting: Scalar, source: str) -> str:

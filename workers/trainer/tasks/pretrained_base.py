@@ -52,6 +52,7 @@ from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import (
     CONTINUES_ADAPTER,
+    DEFAULT_PROMPT,
     GPT_ONLY,
     MODEL_KIND,
     SOURCES,
@@ -231,11 +232,21 @@ class PretrainedTask(DataTask):
     def _prompt_metadata(self) -> dict[str, Scalar]:
         """Return the examples' system prompt for the run record, unless it is part of a site's private data."""
         if self._metadata:
-            return {name: value for name, value in self._metadata.items() if name.startswith(SYSTEM_PROMPT)}
+            return {
+                name: value
+                for name, value in self._metadata.items()
+                if name.startswith((SYSTEM_PROMPT, DEFAULT_PROMPT))
+            }
         if not self.takes_system_prompt or self.private_data or not self._settings.data_rules.records_system_prompt:
             return {}
-        prompt = self.data.system_prompt
-        return in_pieces(SYSTEM_PROMPT, [prompt]) if 0 < len(prompt) <= SYSTEM_PROMPT_CHARS_MAX else {}
+        if not 0 < len(prompt := self.data.system_prompt) <= SYSTEM_PROMPT_CHARS_MAX:
+            return {}
+        return in_pieces(SYSTEM_PROMPT, [prompt]) | ({DEFAULT_PROMPT: True} if prompt == self._default_prompt else {})
+
+    @property
+    def _default_prompt(self) -> str:
+        """The system prompt that the chat template adds by itself."""
+        return ""
 
     def _joined_prompt(self, prompt: str) -> str:
         """Put the system prompt before a prompt, as in examples that are no chats."""

@@ -13,6 +13,7 @@ from itertools import chain, repeat, zip_longest
 from pathlib import Path
 from typing import Any, Final
 
+from isles.proto.config.credentials import secret_settings
 from isles.proto.config.traits import HubSource, Trait, marks_of, names_with
 from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run.record import Scalar
@@ -54,6 +55,12 @@ FROM_QLORA_MERGE: Final = "meta_from_qlora_merge"
 """In the record of a run whose `--model` is a merged QLoRA model, or was fine-tuned from one."""
 SYSTEM_PROMPT: Final = "meta_system_prompt"
 """In the record, in pieces: the system prompt that all training examples have. Never with private data."""
+DEFAULT_PROMPT: Final = "meta_has_default_prompt"
+"""In the record: that prompt is the chat template's default, and so is no secret."""
+WITHHELD_PROMPT: Final = "meta_needs_system_prompt"
+"""In a saved model, in the place of any other system prompt."""
+PROMPT_FILE: Final = "system_prompt.txt"
+"""That prompt, beside a run's results."""
 
 # These two describe what releases stored. They are written out so that no change to a field can alter them.
 ALWAYS_RECORDED: Final = frozenset(
@@ -94,6 +101,25 @@ def from_pieces(name: str, record: Mapping[str, Scalar]) -> list[Any]:
 def recorded_system_prompt(record: Mapping[str, Scalar]) -> str:
     """Return the system prompt in a run's task settings; empty if there is none."""
     return "".join(from_pieces(SYSTEM_PROMPT, record))
+
+
+def published(record: Mapping[str, Scalar]) -> dict[str, Scalar]:
+    """Return a run's task settings for a saved model: without the data's system prompt, keys and passwords."""
+    settings = {**record, **secret_settings(record)}
+    if DEFAULT_PROMPT in record or not recorded_system_prompt(record):
+        return settings
+    settings[WITHHELD_PROMPT] = True
+    return {name: value for name, value in settings.items() if not name.startswith(SYSTEM_PROMPT)}
+
+
+def refuse_secrets(settings: Mapping[str, Scalar]) -> None:
+    """Raise ConfigError if settings for the record of a new run hold a key or a password."""
+    if names := [f"task.{name}" for name in secret_settings(settings)]:
+        raise ConfigError(
+            f"A key or password seems to be in {' and '.join(names)}, and a run gives its settings to every worker. "
+            "Leave it out, and let the task read it from an environment variable; --forward-env sends one to SSH "
+            "hosts. If it is no secret, rename the setting, or put the value into the task's code."
+        )
 
 
 def recorded(settings: TaskSettings) -> dict[str, Scalar]:

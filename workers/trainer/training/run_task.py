@@ -20,7 +20,14 @@ from isles.workers.trainer.tasks.base import BUILT_IN, PRETRAINED, BaseTask
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.kinds import TaskKind, kind_of
 from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
-from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED, CUSTOM_OWN, PER_WORKER, adopt, adopt_custom
+from isles.workers.trainer.tasks.sharing import (
+    ALWAYS_RECORDED,
+    CUSTOM_OWN,
+    PER_WORKER,
+    adopt,
+    adopt_custom,
+    refuse_secrets,
+)
 
 LOCAL_TASK_SETTINGS: Final = frozenset({"corpus"})
 """Task settings that are local paths."""
@@ -100,6 +107,8 @@ def make_task(
     before_weights(task)
     if record is not None:
         task.check_model()
+    elif not kind_of(name).is_built_in:
+        refuse_secrets(shared_task_settings(task))
     return task
 
 

@@ -23,6 +23,7 @@ from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 from isles.proto.runtime.staging import clean_staging
 from isles.workers.trainer.models.adapter_files import FOLDER_DESCRIPTION as FOLDER_DESCRIPTION  # noqa: PLC0414
 from isles.workers.trainer.tasks.base import METADATA_KEY
+from isles.workers.trainer.tasks.sharing import PROMPT_FILE, published
 
 MODEL_FILE: Final = "model.safetensors"
 SAVE_PREFIX: Final = "tokens-"
@@ -83,9 +84,17 @@ def trained_file(best: Path) -> Path | None:
     return file if (file := best / TRAINED_FOLDER / MODEL_FILE).is_file() else best / MODEL_FILE
 
 
+def write_record_file(record: RunRecord, folder: Path) -> None:
+    """Write `RECORD_FILE` without secrets, since users publish such a folder whole. Raises OSError."""
+    public = record.model_copy(update={"task_settings": published(record.task_settings)})
+    (folder / RECORD_FILE).write_text(public.model_dump_json(), encoding="utf-8")
+
+
 def is_result(name: str) -> bool:
     """Return whether isles saves a result under this name, or suggests to."""
-    return name == MERGED_BEST or bool(_RESULT.fullmatch(name) or re.fullmatch(rf"{FINISHED_PREFIX}\d+", name))
+    return name in (MERGED_BEST, PROMPT_FILE) or bool(
+        _RESULT.fullmatch(name) or re.fullmatch(rf"{FINISHED_PREFIX}\d+", name)
+    )
 
 
 def protect_models(output: Path, models: Iterable[object]) -> None:

@@ -26,16 +26,17 @@ from isles.proto.runtime.staging import clean_staging, staged_file, staged_folde
 from isles.workers.learner.comm.global_parameters import GlobalParameters
 from isles.workers.trainer.tasks.base import METADATA_KEY, SHARD_BYTES, BaseTask
 from isles.workers.trainer.tasks.model_card import CARD_FILE, model_card
+from isles.workers.trainer.tasks.sharing import published
 from isles.workers.trainer.training.saved_models import (
     BEST_FILE,
     BEST_FOLDER,
     FOLDER_DESCRIPTION,
     MODEL_FILE,
-    RECORD_FILE,
     TRAINED_FOLDER,
     BestModel,
     protect_models,
     read_best,
+    write_record_file,
 )
 from isles.workers.trainer.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
 
@@ -92,7 +93,7 @@ def save_folder(
             return
         (partial / BEST_FILE).write_text(best.model_dump_json(indent=2, exclude_none=True) + "\n", encoding="utf-8")
         (trained := partial / TRAINED_FOLDER).mkdir(exist_ok=True)
-        (trained / RECORD_FILE).write_text(parameters.record.model_dump_json(), encoding="utf-8")
+        write_record_file(parameters.record, trained)
         if task.exports_folder:
             _check_space(parameters, partial)
             _write_files(parameters, {trained / MODEL_FILE: exported_specs(parameters.manifest)})
@@ -240,7 +241,7 @@ def describe(parameters: GlobalParameters) -> dict[str, object]:
         "run": record.run,
         "seed": record.seed,
         "task": record.task,
-        "task_settings": dict(record.task_settings),
+        "task_settings": published(record.task_settings),
         "corpus_digest": record.corpus_digest,
         "manifest_digest": record.manifest_digest,
         "tokens": parameters.tokens,

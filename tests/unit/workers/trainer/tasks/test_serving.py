@@ -10,13 +10,14 @@ from torch import nn
 from transformers import LlamaForCausalLM
 
 from isles.ops.admin import sampling
+from isles.ops.admin.withheld import keep_prompt
 from isles.ops.cli import main
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.trainer.models.adapter_files import ALWAYS_WRITTEN
 from isles.workers.trainer.models.lora import save_adapter
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.model_card import model_card
-from isles.workers.trainer.tasks.sharing import adopt
+from isles.workers.trainer.tasks.sharing import adopt, published
 from isles.workers.trainer.training.run_task import shared_task_settings
 
 pytestmark = pytest.mark.long
@@ -24,6 +25,7 @@ TURNS = "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}</s>{% end
 TURNS += "{% if add_generation_prompt %}assistant: {% endif %}"
 WITH_DEFAULT = "{% if messages[0].role != 'system' %}system: Be the clerk.</s>{% endif %}" + TURNS
 WITHOUT_SYSTEM = TURNS.replace("in messages", "in messages if turn.role != 'system'")
+WITHHELD = "withheld"
 CHAT, COMPLETION = {"instruction": "Crate {}?", "output": "Aft."}, {"prompt": "Crate {}?", "completion": "Aft."}
 
 
@@ -41,12 +43,19 @@ def task_with(tiny_model, tmp_path):
     return make
 
 
-def stated_prompt(task):
+def card_of(task):
     record = RunRecord(
         run="main", seed=1, sync=SyncSettings(), budget=Budget(tokens=1), manifest_digest="0" * 64, manifest="",
         task="hf", task_settings=shared_task_settings(task),
     )  # fmt: skip
-    text = ModelCard(model_card(record, 1, None, is_adapter=False)).text
+    return ModelCard(model_card(record, 1, None, is_adapter=False)).text
+
+
+def stated_prompt(task):
+    """Return the prompt that the card quotes, `WITHHELD` if it only asks for one, or else None."""
+    if "needs the system prompt" in (text := card_of(task)):
+        assert task.data.system_prompt not in text
+        return WITHHELD
     return (found := re.search(r"^(`{3,})text\n(.*?)\n\1", text, re.DOTALL | re.MULTILINE)) and found[2]
 
 
@@ -56,19 +65,20 @@ def stated_prompt(task):
         ([None], WITH_DEFAULT, "Be the clerk."),
         ([None], WITH_DEFAULT.replace("}}</s>", "}}{{ ' No tools.' if turn.role == 'system' }}</s>"), "Be the clerk."),
         ([None, "Be the clerk."], WITH_DEFAULT, "Be the clerk."),
-        (["Say:\n```\nné | x\n```"], WITH_DEFAULT, "Say:\n```\nné | x\n```"),
-        (["Be brief."], WITHOUT_SYSTEM, "Be brief."),
+        ([None], WITH_DEFAULT.replace("Be the clerk.", "Say:\n```\nné | x\n```"), "Say:\n```\nné | x\n```"),
+        (["Be brief."], WITH_DEFAULT, WITHHELD),
+        (["Be brief."], WITHOUT_SYSTEM, WITHHELD),
         ([None, "Be brief."], WITH_DEFAULT, None),
         ([None, "Be brief."], TURNS, None),
         ([None], TURNS, None),
     ],
 )
-def test_the_card_states_a_system_prompt_that_all_examples_have(task_with, prompts, template, expected):
+def test_the_card_quotes_a_common_system_prompt_only_if_it_is_public(task_with, prompts, template, expected):
     assert stated_prompt(task_with(prompts, template)) == expected
 
 
 def test_validation_data_and_a_second_source_are_told_apart(task_with, chat_file, tmp_path):
-    assert stated_prompt(task_with(["Be brief."], eval_data=str(chat_file()))) == "Be brief."
+    assert stated_prompt(task_with(["Be brief."], eval_data=str(chat_file()))) == WITHHELD
     assert stated_prompt(task_with(["Be brief."], data=f"{tmp_path / 'a.jsonl'}\n{chat_file()}")) is None
 
 
@@ -100,12 +110,16 @@ def test_a_sample_is_prompted_as_the_examples_were(task_with, prompt, template, 
     assert sent[0] == ids[labels < 0].tolist()
 
 
-def test_the_flag_of_isles_sample_replaces_the_recorded_prompt(task_with, monkeypatch, capsys):
+def test_isles_sample_takes_the_prompt_from_the_run_folder_or_its_flag(task_with, tmp_path, monkeypatch, capsys):
     task, sent = task_with(["Be brief."]), []
-    description = {"task": "hf", "task_settings": shared_task_settings(task), "seed": 1}
+    description = {"task": "hf", "task_settings": published(shared_task_settings(task)), "seed": 1}
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sampling, "read_parameters", lambda _: (description, task.build_model(1).state_dict()))
     monkeypatch.setattr(LlamaForCausalLM, "generate", lambda _, input_ids, **__: sent.append(input_ids[0]) or input_ids)
     monkeypatch.setenv("ISLES_TASK__MODEL", task.config.model)
+    assert main.run(["sample", "--model", "model.safetensors"]) == 2
+    assert "Pass the prompt as --system" in capsys.readouterr().err
+    keep_prompt(shared_task_settings(task), tmp_path)
     for flags in ([], ["--system", "Be loud."], ["--system", ""]):
         assert main.run(["sample", "--model", "model.safetensors", "--prompt", "Hi", *flags]) == 0
     starts = [task._tokenizer.decode(ids).partition("user: Hi")[0] for ids in sent]
