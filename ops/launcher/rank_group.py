@@ -1,7 +1,7 @@
 """The ranks of one worker, supervised as one child: they start together, and end together if one fails.
 
 They get the variables of torchrun. torchrun itself would turn every exit code into 1, and leaves its ranks running if
-it is killed.
+it is killed. Like torchrun, the supervisor hosts their store, because rank 0 would open it on all addresses.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from isles.ops.exit_codes import RESTARTS
 from isles.ops.processes.child import describe_exit
@@ -23,6 +23,9 @@ from isles.ops.run_dir import RunFolder
 from isles.proto.errors import OutOfMemoryError, RestartError, UnreachableError
 from isles.proto.observability.printed_errors import ERROR_PREFIX
 from isles.workers.learner.settings import RANK_VARIABLE
+
+if TYPE_CHECKING:
+    from torch.distributed import TCPStore
 
 CAUSE_SECONDS: Final = 5.0
 """Time for the other ranks to exit after an unspecific error. The rank that caused it may be slower to exit."""
@@ -46,21 +49,19 @@ class RankProcesses:
         self._kill_at = math.inf
         self._is_ending = False
         self._code: int | None = None
-        # Bound but not listening: rank 0 can bind the port seconds later, and no other process gets it meanwhile.
-        self._reservation = socket.socket()
+        store = _open_store()
+        self._store: TCPStore | None = store
         try:
-            self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            self._reservation.bind((LOOPBACK, 0))
             shared = {
                 "WORLD_SIZE": str(size),
                 "LOCAL_WORLD_SIZE": str(size),
                 "GROUP_RANK": "0",
                 "MASTER_ADDR": LOOPBACK,
-                "MASTER_PORT": str(self._reservation.getsockname()[1]),
+                "MASTER_PORT": str(store.port),
                 "GLOO_SOCKET_IFNAME": LOOPBACK_INTERFACE,
                 "NCCL_SOCKET_IFNAME": LOOPBACK_INTERFACE,
                 "TORCHELASTIC_RUN_ID": name,  # tells Lightning and others not to start ranks of their own
-                "TORCHELASTIC_USE_AGENT_STORE": "False",
+                "TORCHELASTIC_USE_AGENT_STORE": "True",
             }
             for rank, rank_name in enumerate(self._names):
                 own = {"RANK": str(rank), RANK_VARIABLE: str(first_local_rank + rank)}
@@ -115,9 +116,18 @@ class RankProcesses:
             process.wait(timeout_seconds)
 
     def close(self) -> None:
-        self._reservation.close()
+        self._store = None  # it stops listening once it is freed
         for process in self._ranks:
             process.close()
+
+
+def _open_store() -> TCPStore:
+    """Serve the store in which the ranks find each other, on a free loopback port. It authenticates nobody."""
+    from torch.distributed import TCPStore
+
+    listener = socket.create_server((LOOPBACK, 0))
+    port = listener.getsockname()[1]
+    return TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
 
 
 def _is_cause(code: int) -> bool:

@@ -2,12 +2,14 @@
 
 import os
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from isles.ops.launcher.rank_group import RankProcesses
 from isles.ops.processes.child_process import ScriptProcess
 from isles.ops.run_dir import RunFolder
+from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
 
@@ -24,6 +26,11 @@ def group_of(folder, *lines):
         return ScriptProcess(command, output=output, environment=os.environ | variables)
 
     return closing(RankProcesses("us-0", len(lines), start, folder, first_local_rank=4))
+
+
+def listening_addresses(port):
+    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    return [row[1][:-5] for row in rows if row[3] == "0A" and row[1].endswith(f":{port:04X}")]
 
 
 @pytest.mark.parametrize(
@@ -62,6 +69,15 @@ def test_a_rank_may_outlast_those_that_succeeded(folder):
         group.terminate()
         group.wait(WAIT_SECONDS)
         assert group.poll() == -15
+
+
+@needs_linux
+def test_the_ranks_find_their_store_only_on_loopback_and_only_while_they_run(folder):
+    with group_of(folder, "echo $MASTER_PORT $TORCHELASTIC_USE_AGENT_STORE", "true") as group:
+        group.wait(WAIT_SECONDS)
+        port, is_hosted = folder.last_output("us-0").split()
+        assert (listening_addresses(int(port)), is_hosted) == (["0100007F"], "True")
+    assert listening_addresses(int(port)) == []
 
 
 @pytest.mark.parametrize("victim", ["script", "launcher"])
