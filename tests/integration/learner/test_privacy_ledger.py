@@ -1,6 +1,7 @@
 """A site's count of noisy steps outlives its checkpoints, its home folder and its runs."""
 
 import json
+import re
 import shutil
 from contextlib import closing
 from unittest.mock import MagicMock
@@ -68,12 +69,44 @@ def test_an_emptied_folder_keeps_the_count_of_a_site_with_another_name_and_more_
     assert train(2, learner="renamed", num_rows=60) == 5
 
 
-def test_a_run_with_another_folder_continues_the_count_of_the_same_site_and_data(train, state_home):
+def test_a_run_with_another_folder_continues_the_count_of_the_same_site_and_data(train):
     train(3)
     assert train(2, "second") == 5
     assert train(1, "third", name="south") == 1
-    assert train(1, "fourth", num_rows=60) == 1
-    assert f"may have used {state_home}/isles/privacy/sites/north/" in train.logged("warning")["privacy.started"]
+
+
+def test_more_rows_in_another_folder_do_not_reset_the_count(train, tmp_path, state_home):
+    train(3)
+    [earlier] = state_home.glob("isles/privacy/sites/north/*.json")
+    for _ in range(2):
+        with pytest.raises(ConfigError, match=f"3 noisy steps.* in {re.escape(str(earlier))}"):
+            train(1, "second", num_rows=51)
+    assert train(1, "second", num_rows=51, privacy={"ledger": earlier}) == 4
+    assert train(1, "third", num_rows=70, privacy={"ledger": tmp_path / "other people.json"}) == 1
+
+
+def take_steps(folder, num_examples, num_steps, key_name="north", given=None):
+    places = ledger_places(IdentityLock("one", folder), key_name, "eu", num_examples, is_named=True)
+    with closing(places.open(given)) as ledger:
+        history = [*ledger.content.history, (NOISE, SAMPLE_RATE, num_steps)]
+        ledger.write(ledger.content.model_copy(update={"history": history}))
+        return count_steps(history)
+
+
+@pytest.mark.parametrize("change", ["invite", "ledger", "rows and back"])
+def test_a_new_folder_is_refused_if_it_would_miss_any_steps_of_the_site(tmp_path, change):
+    given = tmp_path / "own.json" if change == "ledger" else None
+    take_steps(tmp_path / "first", 50, 3, "eu-10b6df", given)
+    if change == "rows and back":
+        assert take_steps(tmp_path / "first", 51, 3, "eu-10b6df") == 6
+    with pytest.raises(ConfigError, match="3 noisy steps that a new privacy ledger would not count"):
+        take_steps(tmp_path / "second", 51 if given else 50, 1, "eu-77aa01" if change == "invite" else "eu-10b6df")
+
+
+def test_a_run_that_has_begun_goes_on_beside_other_ledgers(tmp_path):
+    take_steps(tmp_path / "first", 50, 3)
+    take_steps(tmp_path / "second", 70, 5, given=tmp_path / "other people.json")
+    assert take_steps(tmp_path / "first", 50, 1) == 4
 
 
 @pytest.mark.parametrize("learner", ["north", None])
@@ -139,7 +172,8 @@ def test_a_given_ledger_continues_the_default_whether_it_is_new_or_not(train, tm
 
 def test_one_ledger_for_all_scripts_adopts_the_default_of_each(train, tmp_path):
     train(3)
-    train(2, "second", num_rows=60)
+    write_released_ledger(tmp_path / "second/north/privacy.json", 1, "aa" * 8)
+    train(1, "second", num_rows=60)
     assert train(0, "third", privacy={"ledger": tmp_path / "all.json"}) == 3
     assert train(0, "fourth", num_rows=60, privacy={"ledger": tmp_path / "all.json"}) == 5
 
@@ -186,8 +220,9 @@ def test_unnamed_sites_with_different_data_share_a_folder_but_no_count(train, tm
         with pytest.raises(ConfigError, match=r"its own PrivacyBudget\(ledger=.*Keep any privacy"):
             open_unnamed(monkeypatch, tmp_path / "first/north", "three", 50)
         monkeypatch.setattr("socket.gethostname", lambda: "two")
-        assert train(2, learner=None, num_rows=60) == 2
-    assert str(first.paths[1]) in train.logged("warning")["privacy.started"]
+        with pytest.raises(ConfigError, match="3 noisy steps"):
+            train(2, learner=None, num_rows=60)
+        assert train(2, learner=None, num_rows=60, privacy={"ledger": tmp_path / "two.json"}) == 2
 
 
 def test_an_unnamed_site_with_more_rows_keeps_its_count_in_an_emptied_folder(train, tmp_path):

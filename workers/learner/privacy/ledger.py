@@ -165,6 +165,12 @@ class Ledger:
             )
 
 
+def steps_in(paths: Sequence[Path]) -> int:
+    """Count the distinct steps in those of the files that exist. Raises ConfigError if one is damaged."""
+    contents = [_read(path) for path in paths if os.path.exists(path)]
+    return count_steps(joined(contents).history) if contents else 0
+
+
 def _read(path: Path) -> LedgerContent:
     try:
         return LedgerContent.model_validate_json(path.read_bytes())

@@ -6,19 +6,24 @@ home folder. So the default ledger has copies in both.
 
 from __future__ import annotations
 
-import os
+import glob
+import re
 import socket
 import sys
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import Logger
 from isles.proto.run.sites import site_name
 from isles.proto.runtime.state_folder import state_folder
 from isles.workers.learner.identity import LEDGER_NAME, IdentityLock, host_name
-from isles.workers.learner.privacy.ledger import Ledger, count_steps
+from isles.workers.learner.privacy.ledger import Ledger, count_steps, steps_in
 from isles.workers.learner.privacy.ledger_notes import NOTE_MARK, path_digest, read_notes, write_notes
+
+INVITE_SUFFIX: Final = "-" + 6 * "[0-9a-f]"
+"""A regular expression and a glob for the random end of an invite's name. A site gets another with each invite."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +33,7 @@ class LedgerPlaces:
     in_checkpoints: tuple[Path, ...]
     in_home: tuple[Path, ...]
     others: tuple[Path, ...]
-    """Ledgers that the site may have used for the same data. Only the user can know."""
+    """The site's default ledgers for other scripts, sizes and hosts. Their data may overlap with today's."""
 
     @property
     def defaults(self) -> tuple[Path, ...]:
@@ -47,7 +52,21 @@ class LedgerPlaces:
                 "A privacy budget needs a file that outlives this process. Pass checkpoint_dir to the Learner, or "
                 "ledger to the PrivacyBudget."
             )
+        if not steps_in(self.in_checkpoints):  # a run that has begun may always go on
+            self._check_others([*defaults, *noted])
         return Ledger(defaults[0], copies=defaults[1:], adopted=list(noted))
+
+    def _check_others(self, counted: list[Path]) -> None:
+        """Raise ConfigError if another ledger of this site has steps that the files in `counted` lack."""
+        num_steps, others = steps_in(counted), (*self.others, *read_notes(self.others).values())
+        extra = {other: steps_in([*counted, other]) - num_steps for other in others}
+        if any(extra.values()):
+            path = max(extra, key=extra.__getitem__)
+            raise ConfigError(
+                f"This site has taken {extra[path]:,} noisy steps that a new privacy ledger would not count. They are "
+                f"in {path}. If any of today's rows were in that data, pass that file as PrivacyBudget(ledger=...). "
+                "For other people's data, pass a new file."
+            )
 
     def announce(self, ledger: Ledger, learner: str, log: Logger) -> None:
         """Log the count that `ledger` starts with, the ledgers that it leaves out, and the copies that it lacks."""
@@ -61,8 +80,6 @@ class LedgerPlaces:
                 f"The privacy ledger {path} starts at zero. If this data has been trained on before, the reported "
                 "epsilon will be too low: stop, and pass the earlier file as PrivacyBudget(ledger=...)."
             )
-            if others := [str(other) for other in self.others if other.resolve() not in ledger.paths]:
-                text += f" This site may have used {', '.join(others)}."
             log.warning("privacy.started", learner=learner, path=path, text=text)
         notes = read_notes(self.defaults)
         if uncounted := {note: one for note, one in notes.items() if one not in (*ledger.paths, *ledger.found)}:
@@ -98,14 +115,15 @@ def ledger_places(
     script = host_name(Path(getattr(sys.modules.get("__main__"), "__file__", None) or "python").stem)
     data = f"{script}-{num_examples}"
     in_checkpoints, in_home = [], [home / "sites" / site / f"{data}.json"]
-    others = sorted(in_home[0].parent.glob("*.json")) if os.path.isdir(in_home[0].parent) else []
+    pattern = re.sub(f"{INVITE_SUFFIX}$", INVITE_SUFFIX, site)
+    others = list(map(Path, glob.glob(f"{glob.escape(str(home))}/sites/{pattern}/*.json")))
     if (folder := identity.folder) is not None:
         in_checkpoints.append(folder / LEDGER_NAME)
         if is_named_after_host:
             # Without a key or region, only their data tells apart the sites that share a folder.
             name = f"{site}-{data}" if site == learner else site
             in_checkpoints.append(folder.parent / f"privacy-{name}.json")
-            others += sorted([*folder.parent.glob(f"*/{LEDGER_NAME}"), *folder.parent.glob(f"privacy-{site}*.json")])
+            others += [*folder.parent.glob(f"*/{LEDGER_NAME}"), *folder.parent.glob(f"privacy-{site}*.json")]
         in_home[:0] = [home / "folders" / f"{path_digest(path)}.json" for path in in_checkpoints]
-    others = [other for other in others if NOTE_MARK not in other.name]
+    others = sorted({other.with_stem(other.stem.partition(NOTE_MARK)[0]) for other in others})
     return LedgerPlaces(tuple(in_checkpoints), tuple(in_home) if home.is_absolute() else (), tuple(others))
