@@ -84,5 +84,6 @@ nav:
       - reference/messages.md
   - Develop:
       - repository/CONTRIBUTING.md
+      - repository/tests/README.md
       - testing.md
       - repository/CHANGELOG.md

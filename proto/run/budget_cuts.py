@@ -2,7 +2,17 @@
 
 Without a cut, the position is the completed fraction of the budget. A cut keeps the positions up to its start, and
 spreads the others evenly over the work that remains. Work is counted in the budget's unit, without what was rolled
-back, so the same work has the same rate after a restart or a rollback.
+back, so the same work has the same rate after a restart or a rollback. A cooldown is a cut from
+whose start the rate falls linearly.
+
+The broker ends a run when its merged work reaches the budget. A schedule cannot wait for merges, so three places
+estimate the progress with unmerged work. Any change of the budget must agree with all three, so make it a cut:
+
+- `_work_done` in `brokers/routing/budget.py` places a cut, and sizes a cooldown.
+- `RunProgress` in `workers/learner/comm/run_progress.py` gives `Learner.progress` and `Learner.budget_reached`.
+- `RunSchedule` in `workers/learner/loop/run_schedule.py` gives the step of a script's scheduler.
+
+Replies can arrive out of order, so compare budgets with `budget_order`, never by size.
 """
 
 from __future__ import annotations

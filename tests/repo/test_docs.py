@@ -39,6 +39,7 @@ PAGES = sorted(
     [
         ROOT / "README.md",
         ROOT / "CONTRIBUTING.md",
+        ROOT / "tests" / "README.md",
         EXAMPLES_INDEX,
         *ROOT.glob("docs/**/*.md"),
         *ROOT.glob("benchmarks/**/*.md"),
