@@ -41,6 +41,7 @@ class Download:
     credit_bytes: int
     """Bytes in flight that the client allows."""
     touched_at: float
+    due_bytes: int
     served_at: float
     """When its last chunk was scheduled, or it began to wait for the first."""
     is_suspect: bool
@@ -103,6 +104,8 @@ class Downloads:
         others = sum(self._open[number].window_bytes for number in own.values())
         window_bytes_max = times * self.settings.window_bytes_per_client_max
         window_bytes_free = max(self.settings.chunk_bytes, window_bytes_max - others)
+        flow = self._windows.setdefault(session.token, DownloadWindow(now))
+        flow.touched_at = now
         download = Download(
             number=self._num_opened,
             session=session.token,
@@ -114,6 +117,7 @@ class Downloads:
             window_bytes=min(credit_bytes, self.settings.base_credit_bytes, window_bytes_free),
             credit_bytes=credit_bytes,
             touched_at=now,
+            due_bytes=flow.window.due_bytes(blob.size_bytes - message.offset),
             served_at=now,
             is_suspect=earlier > 0 and message.offset == 0,
             key_name=session.key_name,
@@ -121,7 +125,6 @@ class Downloads:
         )
         self._open[download.number] = download
         self._numbers.setdefault(session.token, {})[message.transfer] = download.number
-        self._windows.setdefault(session.token, DownloadWindow(now)).touched_at = now
         return self._read_on(download)
 
     def _num_of_key(self, key_name: str) -> int:
@@ -165,7 +168,7 @@ class Downloads:
         flow = self._windows[download.session]
         if flow.waiting:
             waiting = [self._open[number] for number in sorted(flow.waiting)]
-            waiting.sort(key=lambda one: precedence(one.blob.size_bytes - one.ordered, one.served_at, flow.touched_at))
+            waiting.sort(key=lambda one: precedence(one.due_bytes, one.served_at, flow.touched_at))
             self._waiting.setdefault(download.key_name, {}).update((one.number, None) for one in waiting)
             flow.waiting.clear()
 
@@ -189,6 +192,7 @@ class Downloads:
                 download.ordered += instruction.num_bytes
                 flow = self._windows[download.session]
                 flow.ordered += instruction.num_bytes
+                flow.window.sent_bytes += instruction.num_bytes
                 download.served_at = flow.touched_at
                 instructions.append(instruction)
                 if download.ordered < download.blob.size_bytes:

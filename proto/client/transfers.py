@@ -27,6 +27,7 @@ class Upload:
     credit_chunks: int
     offset_sent: int
     offset_taken: int
+    due_bytes: int
     served_at: float = math.inf
     """When its last chunk was sent, or it began to wait for the first."""
     _pieces: deque[Piece] = field(default_factory=deque)
@@ -77,7 +78,9 @@ class Uploads:
         if is_again or grant.transfer not in self._open:
             offset = min(grant.offset, len(payload))
             credit_chunks = max(1, grant.credit_chunks)
-            self._open[grant.transfer] = Upload(payload, grant.transfer, chunk_bytes, credit_chunks, offset, offset)
+            due_bytes = self._window.due_bytes(len(payload) - offset)
+            upload = Upload(payload, grant.transfer, chunk_bytes, credit_chunks, offset, offset, due_bytes)
+            self._open[grant.transfer] = upload
 
     def offset_taken(self, transfer: int) -> int:
         """Return the acknowledged bytes of an upload, or 0 if it is not open."""
@@ -116,12 +119,13 @@ class Uploads:
         for upload in waiting:
             upload.served_at = min(upload.served_at, now)
         while waiting and in_flight < credit and self._window.room(in_flight):
-            upload = min(waiting, key=lambda one: precedence(len(one.payload) - one.offset_sent, one.served_at, now))
+            upload = min(waiting, key=lambda one: precedence(one.due_bytes, one.served_at, now))
             found = upload.next_chunk(min(upload.chunk_bytes, self._window.piece_bytes), in_flight, now)
             if found is None:
                 waiting.remove(upload)
                 continue
             in_flight += len(found[1])
+            self._window.sent_bytes += len(found[1])
             yield found
 
 

@@ -52,14 +52,9 @@ PASSED_SECONDS_MAX: Final = 3.0
 """Time after which a waiting transfer gets a chunk out of turn. Either end would take a long silence for a stall."""
 
 
-def precedence(bytes_left: int, served_at: float, now: float) -> tuple[float, int]:
-    """Return the sort key of a transfer that shares a window. The one that is nearest to its end goes first.
-
-    Equal payloads then end one after the other, so the first is merged while the next is sent. Interleaved, each would
-    end as late as the last. Unlike the oldest first, this order lets no embedding hold up the smaller fragments.
-    Sizes count in powers of two, and callers break ties by age, so that all learners send similar ones in one order.
-    """
-    return served_at if now - served_at > PASSED_SECONDS_MAX else math.inf, bytes_left.bit_length()
+def precedence(due_bytes: int, served_at: float, now: float) -> tuple[float, int]:
+    """Return the sort key of a transfer that shares a window. `due_bytes` comes from `Window.due_bytes`."""
+    return served_at if now - served_at > PASSED_SECONDS_MAX else math.inf, due_bytes
 
 
 class Piece(NamedTuple):
@@ -78,6 +73,8 @@ class Window:
     """Congestion window and minimum RTT for one receiver."""
 
     num_bytes: float = FIRST_BYTES
+    sent_bytes: int = 0
+    """The total of all transfers, which their sender keeps up to date."""
     _min_rtt_seconds: float = math.inf
     _measured_at: float = -math.inf
     _is_probing_rtt: bool = False
@@ -89,6 +86,15 @@ class Window:
     _was_held_up: bool = False
     """Whether the last chunk took much longer than the one before. A queue grows gradually."""
     _lossy_pieces_left: int = 0
+
+    def due_bytes(self, size_bytes: int) -> int:
+        """Return the `sent_bytes` at which a transfer that begins now is due. The one that is due first is sent first.
+
+        Equal payloads thus end one after the other, so the first is merged while the next is sent. A small one passes
+        a large one, but only until the link has carried once to twice the large one's size, so none starves. Sizes
+        count in powers of two, and callers break ties by age, so that all learners send similar ones in one order.
+        """
+        return self.sent_bytes + (1 << size_bytes.bit_length())
 
     def room(self, in_flight: int) -> int:
         """Return the free bytes in the window. The last chunk may overshoot them."""

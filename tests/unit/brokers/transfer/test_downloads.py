@@ -14,7 +14,8 @@ from isles.proto.client.window import FIRST_BYTES, PIECE_BYTES_MIN
 from isles.proto.messages import Channel, Chunk, Credit, Fetch, Initialised, Stored, Upload
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
-DATA = [bytes([number]) * (1 << 20) for number in range(6)]
+LONG = 6
+DATA = [*(bytes([number]) * (1 << 20) for number in range(LONG)), bytes(8 << 20)]
 
 
 @dataclass
@@ -84,6 +85,22 @@ def test_equal_fetches_end_one_after_the_other(downloader: Downloader) -> None:
         downloader.client.broker.now += 0.15
         downloader.take()
     assert downloader.received[1] + downloader.received[2] <= FIRST_BYTES
+
+
+def test_a_long_fetch_is_not_starved_by_short_ones_that_fill_the_link(downloader: Downloader) -> None:
+    downloader.fetch(LONG)
+    for transfer in range(LONG):
+        downloader.fetch(transfer)
+    num_short = 0
+    while downloader.received[LONG] < len(DATA[LONG]):
+        downloader.client.broker.now += 0.01
+        transfer, offset = downloader.in_flight[0]
+        downloader.take()
+        if transfer != LONG and offset == len(DATA[transfer]):
+            num_short += 1
+            assert num_short <= 16 + LONG, "those that began after twice its size have passed it"
+            downloader.fetch(transfer)
+    assert num_short >= LONG, "short ones go first at the start"
 
 
 def test_an_idle_fetch_blocks_others_only_until_it_expires(downloader: Downloader) -> None:

@@ -139,6 +139,20 @@ def test_a_short_upload_does_not_wait_for_the_end_of_a_long_one() -> None:
     assert uploader.arrived[2] == uploader.data[2]
 
 
+def test_a_long_upload_is_not_starved_by_short_ones_that_fill_the_link() -> None:
+    uploader = Uploader()
+    uploader.begin(0, 100 * CHUNK_BYTES)
+    now, num_short = 0.0, 0
+    while uploader.arrived[0] != uploader.data[0]:
+        while num_short - len(uploader.stored) < 5:
+            num_short += 1
+            assert num_short < 25, "they have had over twice its size"
+            uploader.begin(num_short, 10 * CHUNK_BYTES, now)
+        now += 0.001
+        uploader.take(now)
+    assert len(uploader.stored) >= 10, "short ones go first at the start"
+
+
 def test_a_stalled_upload_blocks_others_only_until_it_times_out() -> None:
     uploader = Uploader()
     uploader.begin(1, 100 * CHUNK_BYTES)
