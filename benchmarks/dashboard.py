@@ -149,7 +149,9 @@ def measure_page(url: str, pool: ReportingPool, repeats: int) -> None:
 async def view(url: str, num_viewers: int, seconds: float) -> None:
     """Poll the state, and the history every fourth time. Only one viewer decodes the replies, to spare the CPU."""
     deadline, revision, num_polls = time.monotonic() + seconds, 0, 0
-    async with aiohttp.ClientSession(url, raise_for_status=True) as session:
+    base, _, token = url.partition("?token=")
+    headers = {"Authorization": f"Bearer {token}"}
+    async with aiohttp.ClientSession(base, headers=headers, raise_for_status=True) as session:
 
         async def fetch(path: str) -> None:
             async with session.get(path, auto_decompress=False) as response:

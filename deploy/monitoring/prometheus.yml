@@ -9,5 +9,5 @@ scrape_configs:
   - job_name: isles
     static_configs:
       - targets: ["127.0.0.1:7780"]
-    # If the dashboard has a token:
+    # If you gave the dashboard a token, or it runs under Compose:
     # authorization: {credentials_file: /etc/prometheus/isles-token}

@@ -66,8 +66,8 @@ def build(name: str) -> click.Command:
     ) -> int:
         """Serve a read-only web page and Prometheus metrics for a run.
 
-        Works during and after the run, until you stop it. On any address but loopback a token is required; if
-        you give none, a random one is printed.
+        Works during and after the run, until you stop it. If you give no token, the printed link has a random
+        one. On loopback, /metrics then needs none.
         """
         require(*LIBRARIES)
         from isles.ops.dashboard.access import read_token

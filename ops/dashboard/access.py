@@ -1,4 +1,4 @@
-"""Decide who may read the dashboard: holders of the token or, if there is none, clients on this machine."""
+"""Decide who may read the dashboard: the holders of its token."""
 
 from __future__ import annotations
 
@@ -39,26 +39,21 @@ def read_token(file: Path | None = None) -> str:
     return token
 
 
-@web.middleware
-async def require_loopback_host(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Refuse other host names, so that a website cannot read the run by pointing its DNS name at loopback."""
-    if request.path in PUBLIC_PATHS or is_loopback(re.sub(r":\d+$", "", request.host).lower()):
-        return await handler(request)
-    raise web.HTTPForbidden(
-        text="Without a token, this dashboard answers only as localhost. To reach it under another name or through a "
-        f"proxy, restart it with {DASHBOARD_TOKEN_VARIABLE} set.\n"
-    )
+def require_token(token: str, sign_in_page: str, *, is_local_default: bool) -> Middleware:
+    """Build a middleware that accepts a bearer token, or the cookie that signing in at `/` sets.
 
-
-def require_token(token: str, sign_in_page: str) -> Middleware:
-    """Build a middleware that accepts a bearer token, or the cookie that signing in at `/` sets."""
-    # Browsers share cookies between the ports of a host, so each token has its own cookie name.
+    `is_local_default` marks a token that was generated for loopback. It changes at each start, which a scrape
+    configuration cannot follow, so it leaves `/metrics` open.
+    """
     digest = hmac.new(token.encode(), b"isles dashboard cookie", "sha256").hexdigest()
-    cookie_name, cookie = f"isles-{digest[:8]}", digest[8:]
+    cookie = digest[8:]
     challenge = {"WWW-Authenticate": 'Bearer realm="isles"'}
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        host = re.sub(r":\d+$", "", request.host).lower()
+        # Browsers share cookies between the ports of a host. A name for each generated token would pile them up.
+        cookie_name = f"isles-{request.host[len(host) + 1 :] if is_local_default else digest[:8]}"
         offered = await _offered_token(request)
         if _matches(offered, token):
             response = web.Response(status=303, headers={"Location": "./"})  # takes the token out of the address bar
@@ -66,7 +61,11 @@ def require_token(token: str, sign_in_page: str) -> Middleware:
             return response
         scheme, _, bearer = request.headers.get("Authorization", "").partition(" ")
         has_token = scheme.lower() == "bearer" and _matches(bearer, token)
-        if has_token or request.path in PUBLIC_PATHS or _matches(request.cookies.get(cookie_name, ""), cookie):
+        is_wrong_form = bool(offered) and request.method == "POST"
+        has_cookie = _matches(request.cookies.get(cookie_name, ""), cookie) and not is_wrong_form
+        # The host name is checked because a website can point its own at loopback.
+        is_open = is_local_default and request.path == "/metrics" and is_loopback(host)
+        if has_token or has_cookie or is_open or request.path in PUBLIC_PATHS:
             return await handler(request)
         if request.path != "/":
             raise web.HTTPUnauthorized(text="Send the header `Authorization: Bearer TOKEN`.\n", headers=challenge)

@@ -19,7 +19,7 @@ from aiohttp.typedefs import Handler
 from blake3 import blake3
 
 from isles.ops.dashboard import exporter
-from isles.ops.dashboard.access import require_loopback_host, require_token
+from isles.ops.dashboard.access import require_token
 from isles.ops.dashboard.documents import events_document, history_document, state_document
 from isles.ops.monitor.view import RunView
 
@@ -61,8 +61,8 @@ class Body:
         return web.Response(body=self._data, headers=headers)
 
 
-def make_app(latest: Callable[[], RunView], token: str) -> web.Application:
-    """Build the application. `latest` must not block. Without a token, only loopback host names are served."""
+def make_app(latest: Callable[[], RunView], token: str, *, is_local_default: bool) -> web.Application:
+    """Build the application. `latest` must not block. The other arguments are those of `require_token`."""
     send_state = _json_route(latest, state_document)
 
     async def state(request: web.Request) -> web.StreamResponse:
@@ -73,7 +73,7 @@ def make_app(latest: Callable[[], RunView], token: str) -> web.Application:
         return await send_state(request)
 
     sign_in_page = (STATIC / "sign-in.html").read_text(encoding="utf-8")
-    app = web.Application(middlewares=[require_token(token, sign_in_page) if token else require_loopback_host])
+    app = web.Application(middlewares=[require_token(token, sign_in_page, is_local_default=is_local_default)])
     app.on_response_prepare.append(_add_headers)
     plotly = Path(str(distribution("plotly").locate_file("plotly/package_data/plotly.min.js")))
     assets = [plotly, *(path for path in STATIC.iterdir() if path.suffix in CONTENT_TYPES.keys() - {".html"})]

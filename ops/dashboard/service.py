@@ -36,8 +36,8 @@ class Dashboard:
         latest: Returns the current view without blocking.
         host: Address to listen on.
         port: Port to listen on. 0 selects any free port; None selects the default or the next free one.
-        token: Secret that clients must present. If it is empty and `host` is not loopback, a random one is generated
-            and included in `url`.
+        token: Secret that clients must present. If it is empty, a random one is generated and included in `url`.
+            On loopback, that one does not guard `/metrics`.
 
     Raises:
         UsageError: If the address cannot be bound.
@@ -49,11 +49,12 @@ class Dashboard:
         with ExitStack() as stack:
             listener = stack.enter_context(_listen(host.strip("[]"), port))
             bound, self.port = listener.getsockname()[:2]
-            generated = "" if token or is_loopback(bound) else secrets.token_urlsafe(24)
+            generated = "" if token else secrets.token_urlsafe(24)
             shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(bound, f"[{bound}]" if ":" in bound else bound)
             self.url = f"http://{shown}:{self.port}/" + (f"?token={generated}" if generated else "")
             stop = threading.Event()
-            serving = _serve(make_app(latest, token or generated), listener, stop)
+            app = make_app(latest, token or generated, is_local_default=not token and is_loopback(bound))
+            serving = _serve(app, listener, stop)
             thread = threading.Thread(target=asyncio.run, args=(serving,), name="isles-dashboard", daemon=True)
             thread.start()
             stack.callback(thread.join, STOP_SECONDS)

@@ -100,9 +100,9 @@ def opacus(clone):
     clone.train("--workers=1 -- python examples/differential_privacy.py")
 
 
-def page(port):
+def metrics(port):
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=WAIT_SECONDS) as reply:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=WAIT_SECONDS) as reply:
             return reply.read().decode()
     except OSError:
         return ""
@@ -111,7 +111,7 @@ def page(port):
 def dashboard(clone):
     [port] = free_ports(1)
     with clone.serving(f"isles dashboard {clone.finished_run()} --port={port}") as process:
-        assert "isles" in until(lambda: page(port), "the page", [process])
+        assert "isles" in until(lambda: metrics(port), "the metrics", [process])
 
 
 def exporters(clone):

@@ -1,6 +1,7 @@
 """A worker on another network joins `isles up` with nothing but an invite."""
 
 import json
+import re
 import sys
 
 import pytest
@@ -10,7 +11,7 @@ from support.ports import free_address
 pytestmark = pytest.mark.long
 
 SETTINGS = "--task.layers=1 --task.width=32 --task.heads=1 --seed=7 --sync.interval-steps=6 --sync.codec-up=int8"
-FETCH = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
+FETCH = "import sys, urllib.request as u; print(u.build_opener(u.HTTPCookieProcessor()).open(sys.argv[1]).read())"
 
 
 @pytest.mark.soak
@@ -18,8 +19,8 @@ def test_a_worker_joins_with_the_invite_alone_and_survives_a_resume(machines, st
     home, away = machines
     flags = "--bind=0.0.0.0 --workers=1 --no-evaluator --tokens=1B --step-seconds=0.2 --dashboard"
     up = start(*home, "isles", "up", *flags.split(), *SETTINGS.split())
-    up.expect("Dashboard: http://127.0.0.1:7780/")
-    assert "<html" in start(*home, sys.executable, "-c", FETCH, "http://127.0.0.1:7780/").finish()
+    link = up.until(lambda: re.search(r"Dashboard: (http://127.0.0.1:7780/\S+)\n", up.output))[1]
+    assert 'id="health"' in start(*home, sys.executable, "-c", FETCH, link).finish()
     start(*home, "isles", "invite", "--region=eu", "--host=10.0.0.1", "--name=guest").finish()
     (tmp_path / "away").mkdir()
     (tmp_path / "eu.invite").rename(tmp_path / "away/eu.invite")

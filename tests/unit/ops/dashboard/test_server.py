@@ -32,8 +32,8 @@ PRIVATE_PATHS = ("/", "/api/state", "/api/history", "/api/events", "/metrics")
 @pytest.fixture
 def serve():
     with ExitStack() as stack:
-        yield lambda latest=lambda: VIEW, port=0, **rest: stack.enter_context(
-            closing(Dashboard(latest, port=port, **rest))
+        yield lambda latest=lambda: VIEW, port=0, token="secret", **rest: stack.enter_context(
+            closing(Dashboard(latest, port=port, token=token, **rest))
         )
 
 
@@ -45,18 +45,41 @@ def fetch(board, path, method="GET", body=None, **headers):
         return response
 
 
+def read(board, path, **request):
+    return fetch(board, path, Authorization="Bearer secret", **request)
+
+
 def statuses(board, **request):
     return {fetch(board, path, **request).status for path in PRIVATE_PATHS}
 
 
-def test_without_a_token_only_loopback_names_are_served(serve):
-    board = serve()
-    assert board.url == f"http://127.0.0.1:{board.port}/"
+def generated_token(board):
+    return re.fullmatch(rf"http://127.0.0.1:{board.port}/\?token=(.{{32}})", board.url)[1]
+
+
+def signed_in(board, **headers):
+    """Follow the printed link, and return the cookie."""
+    return fetch(board, f"/?token={generated_token(board)}", **headers).headers["Set-Cookie"].split("; ")[0]
+
+
+def test_on_loopback_a_generated_token_guards_all_but_the_metrics(serve):
+    board = serve(token="")
+    assert [path for path in PRIVATE_PATHS if fetch(board, path).status != 401] == ["/metrics"]
+    assert statuses(board, Cookie=signed_in(board)) == {200}
     for host in ("localhost:9000", "LOCALHOST", "127.0.0.1:80", "[::1]:7780", "[::1]"):
-        assert statuses(board, Host=host) == {200}
+        assert fetch(board, "/metrics", Host=host).status == 200
     for host in ("example.com", "localhost.example.com:7780", "127.0.0.1.example.com"):
-        assert statuses(board, Host=host) == {403}
-        assert fetch(board, "/healthz", Host=host).status == 200
+        assert statuses(board, Host=host) == {401}
+        assert statuses(board, Host=host, Cookie=signed_in(board, Host=host)) == {200}
+
+
+def test_the_cookie_of_a_generated_token_replaces_that_of_the_last_start_on_its_port(serve):
+    first, second = serve(token=""), serve(token="")
+    old, new, beside = (
+        signed_in(board, Host=f"localhost:{port}").split("=") for board, port in ((first, 1), (second, 1), (second, 2))
+    )
+    assert old[0] == new[0] != beside[0]
+    assert fetch(second, "/", Host="localhost:1", Cookie="=".join(old)).status == 401
 
 
 def test_a_token_guards_everything_but_the_health_check(serve):
@@ -80,40 +103,42 @@ def test_signing_in_sets_a_cookie_for_that_token_only(serve):
         assert "HttpOnly" in attributes
         assert statuses(board, Cookie=cookie) == {200}
         assert statuses(other, Cookie=cookie) == {401}
+    wrong = fetch(board, "/", "POST", "token=x", Content_Type="application/x-www-form-urlencoded", Cookie=cookie)
+    assert (wrong.status, b'role="alert">' in wrong.body) == (401, True)
 
 
-def test_beyond_loopback_a_missing_token_is_generated(serve):
-    board = serve(host="0.0.0.0")
-    token = re.fullmatch(r"http://127.0.0.1:\d+/\?token=(.{32})", board.url)[1]
+def test_beyond_loopback_a_generated_token_guards_the_metrics_too(serve):
+    board = serve(host="0.0.0.0", token="")
     assert statuses(board) == {401}
-    assert statuses(board, Authorization=f"Bearer {token}") == {200}
+    assert statuses(board, Authorization=f"Bearer {generated_token(board)}") == {200}
 
 
 def test_the_server_is_read_only_and_allows_only_its_own_scripts(serve):
     board = serve()
-    assert statuses(board, method="POST") == statuses(board, method="DELETE") == {405}
-    assert fetch(board, "/").headers["Content-Security-Policy"].startswith("default-src 'self';")
-    assert b"plotly.js" in fetch(board, "/static/plotly.min.js").body[:200]
+    for method in ("POST", "DELETE"):
+        assert statuses(board, method=method, Authorization="Bearer secret") == {405}
+    assert read(board, "/").headers["Content-Security-Policy"].startswith("default-src 'self';")
+    assert b"plotly.js" in read(board, "/static/plotly.min.js").body[:200]
 
 
 def test_a_document_is_encoded_once_for_all_viewers_until_it_changes(serve, monkeypatch):
     views, encoded, convert = [VIEW], [], server.history_document
     monkeypatch.setattr(server, "history_document", lambda history: encoded.append(history) or convert(history))
     board = serve(lambda: views[-1])
-    first = fetch(board, "/api/history")
+    first = read(board, "/api/history")
     assert json.loads(first.body)["train_loss"] == {"unix": [1], "tokens": [20], "value": [3.5]}
     views.append(replace(VIEW, revision=1))
-    assert gzip.decompress(fetch(board, "/api/history", Accept_Encoding="gzip").body) == first.body
-    assert fetch(board, "/api/history", If_None_Match=first.headers["ETag"]).status == 304
+    assert gzip.decompress(read(board, "/api/history", Accept_Encoding="gzip").body) == first.body
+    assert read(board, "/api/history", If_None_Match=first.headers["ETag"]).status == 304
     assert len(encoded) == 1
     views.append(replace(VIEW, history=History()))
-    assert fetch(board, "/api/history", If_None_Match=first.headers["ETag"]).status == 200
+    assert read(board, "/api/history", If_None_Match=first.headers["ETag"]).status == 200
 
 
 def test_a_poll_waits_for_the_next_view(serve):
     old = iter([VIEW] * 3)
     board = serve(lambda: next(old, replace(VIEW, revision=1)))
-    assert json.loads(fetch(board, "/api/state?after=0").body)["revision"] == 1
+    assert json.loads(read(board, "/api/state?after=0").body)["revision"] == 1
 
 
 def test_a_taken_port_is_skipped_by_default_and_an_error_if_requested(serve, monkeypatch, tmp_path, capsys):

@@ -100,7 +100,7 @@ def test_keys_and_dashboard_log_events(tmp_path):
     with subprocess.Popen(dashboard, stderr=subprocess.PIPE, text=True) as process:
         [line] = events(process.stderr.readline())
         process.terminate()
-    assert re.fullmatch(r"http://127.0.0.1:\d+/", line["url"])
+    assert re.fullmatch(r"http://127.0.0.1:\d+/\?token=.{32}", line["url"])
 
 
 def test_the_summary_stays_text():
