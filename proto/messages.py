@@ -813,6 +813,8 @@ class LearnerActivity(Part):
     """Set while it is a straggler, and kept when it leaves."""
     tokens_merged: Count = 0
     """Summed over the fragments. A broker's crash loses the last seconds of all learners, so use only the shares."""
+    num_learners: Count = 1
+    """More for `REGION.others`, which sums the smallest shares of a region's archived learners."""
 
 
 class Sample(Part):
@@ -1559,6 +1561,8 @@ class Status(Versioned):
     """Number of changes to the sync settings since the run began."""
     learners: Annotated[tuple[LearnerInfo, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
     fragments: Annotated[tuple[VersionInfo, ...], Field(max_length=4096, fail_fast=True)] = ()
+    has_buffers: bool = False
+    """Whether the last of the fragments holds buffers, and is merged only when they change."""
     num_pending: dict[FragmentId, Count] = {}
     leases: Annotated[tuple[LeaseInfo, ...], Field(max_length=4096, fail_fast=True)] = ()
     reports: Annotated[tuple[ReportInfo, ...], Field(max_length=4096, fail_fast=True)] = ()
@@ -1607,6 +1611,12 @@ class Status(Versioned):
     """Set for a supervisor once the run exists."""
     name: Annotated[str, Field(max_length=64)] = ""
     """The name that Compose's NEXT_RUN gave the run, if any."""
+
+    @property
+    def num_learners(self) -> int:
+        """The learners that the run has had. Only the telemetry counts the archived ones."""
+        recorded = self.telemetry.learners if self.telemetry else ()
+        return max(len(self.learners), sum(one.num_learners for one in recorded))
 
     @property
     def has_ended(self) -> bool:

@@ -216,8 +216,8 @@ def _authorise_id(
     if holder is not None and key_name and (error := _holder_error(hello, key_name, holder)):
         return error
     # Returning learners are exempt from the per-key limit, because a denial ends the worker.
-    per_key_max = learners_per_key_max if holder is None else LEARNERS_MAX
-    if not learners.is_active(hello.id) and (error := _capacity_error(key_name, learners, per_key_max)):
+    limited_key = key_name if holder is None else ""
+    if not learners.is_active(hello.id) and (error := _capacity_error(limited_key, learners, learners_per_key_max)):
         return error
     if holder is None:
         # The store may have been emptied since the ID was assigned: adopt the ID and its token.

@@ -77,9 +77,10 @@ class Deliveries:
             num_fragments: The run's trained fragments.
             now: The broker's time.
         """
-        sessions = sorted(self._sessions, key=lambda one: one.heard_at)  # so that the newest incarnation counts
+        present = (one for one in self._sessions if one.role == "relay" or one.id in link_seconds)
+        sessions = sorted(present, key=lambda one: one.heard_at)  # so that the newest incarnation counts
         relays = {one.key_name or one.id: one for one in sessions if one.role == "relay"}  # as in `Session.via`
-        workers = {one.id: one for one in sessions if one.role == "worker" and one.id in link_seconds}
+        workers = {one.id: one for one in sessions if one.role == "worker"}
         carriers = {name: _process(relays.get(one.via, one)) for name, one in workers.items()}
         senders = [(_process(session), one) for one in uploads if (session := self._sessions.get(one.session))]
         held_by_disk = {process for process, one in senders if one.is_complete or one.written < one.received}

@@ -7,6 +7,7 @@ The rest are archived ("dormant" in the index) until they return, since a run ma
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from isles.brokers.core.learner_state import LearnerState
@@ -19,9 +20,7 @@ from isles.proto.messages import (
 from isles.proto.run.sites import site_name
 
 ARCHIVE_SECONDS: Final = 3 * 3600.0
-"""Silence after which a learner without pending work is archived. Long enough to investigate an outage, and short
-enough that a thousand machines replaced hourly stay below `LEARNERS_MAX`.
-"""
+"""Silence after which a learner without pending work is archived. Long enough to investigate an outage."""
 
 
 class Holder(NamedTuple):
@@ -40,6 +39,8 @@ class LearnerRegistry:
         """`lost_shards` is `DataLeases.lost`. A learner that returns from the archive is added to it."""
         self._index = index
         self._lost_shards = lost_shards
+        self._archived_early: dict[str, tuple[str, float]] = {}
+        """Learner -> its key name and when it was last seen, oldest first. Each still counts for its key."""
         work = index.active_work()
         self._learners = {
             one.learner: LearnerState.restore(one, work.get(one.learner, (0, 0)), now)
@@ -88,7 +89,7 @@ class LearnerRegistry:
         return bool(self._index.learners_of(incarnation))
 
     def is_active(self, learner: str) -> bool:
-        """Return whether the learner is live, recently seen or has pending work. Only these count towards limits."""
+        """Return whether the learner is live, recently seen or has pending work."""
         return learner in self._learners
 
     @property
@@ -101,8 +102,9 @@ class LearnerRegistry:
         return len(self._learners)
 
     def num_active_of(self, key_name: str) -> int:
-        """Count the active learners that belong to a key name."""
-        return sum(known.key_name == key_name for known in self._learners.values())
+        """Count the learners of a key name that are active, or were seen within `ARCHIVE_SECONDS`."""
+        early = sum(key == key_name and name not in self._learners for name, (key, _) in self._archived_early.items())
+        return early + sum(known.key_name == key_name for known in self._learners.values())
 
     def heard_at(self, learner: str) -> float:
         """Return the time of an active learner's last message."""
@@ -152,22 +154,28 @@ class LearnerRegistry:
         """Write changed learners to the index. A crash loses at most the changes since the last flush."""
         self._put({name: known for name, known in self._learners.items() if known.is_changed})
 
-    def archive_idle(self, unix: float) -> None:
-        """Evict long-absent learners without pending work from memory.
+    def archive(self, surplus: Collection[str], unix: float) -> None:
+        """Evict the long-absent learners and the `surplus` from memory, except those with pending work.
 
         A wall clock jump in either direction only makes this happen earlier.
         """
-        old = [
-            name
-            for name, known in self._learners.items()
-            if not known.is_live and abs(unix - known.last_seen_unix) > ARCHIVE_SECONDS
-        ]
-        pending = self._index.pending_learners() if old else set()
-        idle = {name: self._learners[name] for name in old if name not in pending}
+
+        def is_old(seen_unix: float) -> bool:
+            return abs(unix - seen_unix) > ARCHIVE_SECONDS
+
+        old = [name for name, known in self._learners.items() if not known.is_live and is_old(known.last_seen_unix)]
+        pending = self._index.pending_learners() if old or surplus else set()
+        idle = {name: self._learners[name] for name in (*old, *surplus) if name not in pending}
         self._put(idle, is_archived=True)
-        for name in idle:
+        early = self._archived_early
+        for name, known in idle.items():
             del self._learners[name]
             self._lost_shards.discard(name)
+            early.pop(name, None)
+            if known.key_name and not is_old(known.last_seen_unix):
+                early[name] = known.key_name, known.last_seen_unix
+        for name in list(takewhile(lambda name: is_old(early[name][1]), early)):
+            del early[name]
 
     def _find(self, learner: str) -> LearnerState | None:
         """Look up an active or archived learner without activating it."""

@@ -39,6 +39,12 @@ STALLED_STEPS: Final = 10.0
 """Step durations without a step after which a learner is stalled. The limit is at least one lease period."""
 FIRST_STEP_SECONDS_MAX: Final = 1800.0
 """The same limit while the step time is unknown. A first step may compile for many minutes."""
+ABSENT_MAX: Final = 16
+"""Absent learners that stay active while others train, or as many as are live. Every message and status visits them."""
+ABSENT_IDLE_MAX: Final = 256
+"""The same while none trains, so that a fleet that has stopped or finished is still listed."""
+ABSENT_LEASES: Final = 3
+"""Lease periods for which any number may be absent. The end of a run awaits learners for less after a restart."""
 PEAK_RATE: Final = "peak_rate"
 """Index key of the highest learning rate so far. It never falls, or step scaling would cancel a lower rate."""
 
@@ -379,6 +385,15 @@ class Membership(LearnerRegistry):
         if expired:
             self._end(*(expiry.learner for expiry in expired))
         return expired
+
+    def archive_idle(self, now: float, unix: float) -> None:
+        """Archive the learners that have long been absent, and the earliest ones if many are."""
+        absent = {name: known for name, known in self._learners.items() if not known.is_live}
+        num_kept = max(ABSENT_MAX, len(self.live)) if self.training else ABSENT_IDLE_MAX
+        earliest = sorted(absent, key=lambda name: absent[name].last_seen_unix)[:-num_kept]
+        self.archive(
+            [name for name in earliest if now - absent[name].heard_at > ABSENT_LEASES * self._lease_seconds], unix
+        )
 
     def _end(self, *learners: str) -> None:
         ended = {name: self._wake(name) for name in learners}

@@ -76,6 +76,7 @@ def make_status(
         settings_epoch=0 if record is None else len(record.past_sync),
         learners=learners,
         fragments=tuple(heads),
+        has_buffers=record is not None and len(heads) > record.sync.num_fragments,
         num_pending=index.num_pending(),
         leases=leases,
         reports=marked(index.reports(reports_after, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=wants_newest), record),

@@ -6,6 +6,7 @@ Heartbeats come from their own thread, so a slow step is not silence. Rounds and
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Any, Final
 
 from isles.brokers.base.events import Log
@@ -41,6 +42,8 @@ class Activity:
 
     def __init__(self, stored: Iterable[LearnerActivity], heartbeat_seconds: float, now: float) -> None:
         self.learners = {one.learner: one for one in stored}
+        self._summed: dict[str, LearnerActivity] = {}
+        """The last learners that went into a sum, from which they are taken out again if they return."""
         self._limit_seconds = max(SILENT_SECONDS_MIN, SILENT_BEATS * heartbeat_seconds)
         self._beat_at: dict[str, float] = {}
         """Last heartbeat of the learners from which more are expected."""
@@ -79,6 +82,11 @@ class Activity:
         self._beat_at.pop(learner, None)
         self._raised_limits.pop(learner, None)
 
+    def set_active(self, learner: str, region: str) -> None:
+        """Record a learner that trained under the last broker, which may have crashed before it stored that."""
+        if self._get(learner).presence == "joined":
+            self._update(learner, presence="active", region=region)
+
     def set_straggler(self, learner: str, straggler: Straggler | None) -> None:
         if self._get(learner).straggler != straggler:
             self._update(learner, straggler=straggler)
@@ -105,14 +113,24 @@ class Activity:
 
     def retain(self, is_active: Callable[[str], bool]) -> None:
         """Keep only the work of archived learners."""
-        archived = [self.learners.pop(name) for name in list(self.learners) if not is_active(name)]
-        worked = sorted((one for one in archived if one.tokens_merged), key=lambda one: -one.tokens_merged)
-        for one in worked[:ARCHIVED_MAX]:
-            self.learners[one.learner] = one.changed(presence="archived", report=None, straggler=None)
-        for one in worked[ARCHIVED_MAX:]:
-            others = f"{one.region[: NAME_LENGTH_MAX - len('.others')]}.others"
-            self._update(others, presence="archived", region=one.region)
-            self.count_merged(others, one.tokens_merged)
+        fresh = [name for name, one in self.learners.items() if one.presence != "archived" and not is_active(name)]
+        if not fresh:
+            return
+        for name in fresh:
+            self._update(name, presence="archived", report=None, straggler=None)
+        archived = [one for name, one in self.learners.items() if not is_active(name) and name != _others(one.region)]
+        for one in sorted(archived, key=lambda one: -one.tokens_merged)[ARCHIVED_MAX:]:
+            self._summed[one.learner] = self.learners.pop(one.learner)
+            self._add_to_others(one, 1)
+        for name in list(islice(self._summed, max(0, len(self._summed) - LEARNERS_MAX))):
+            del self._summed[name]
+
+    def _add_to_others(self, one: LearnerActivity, sign: int) -> None:
+        name = _others(one.region)
+        total = self.learners.pop(name, None) or LearnerActivity(learner=name, region=one.region, num_learners=0)
+        if num_learners := total.num_learners + sign:
+            tokens = min(COUNT_MAX, max(0, total.tokens_merged + sign * one.tokens_merged))
+            self.learners[name] = total.changed(presence="archived", tokens_merged=tokens, num_learners=num_learners)
 
     def listing(self) -> tuple[LearnerActivity, ...]:
         """Return the learners for STATUS and for the store, active ones first."""
@@ -127,7 +145,13 @@ class Activity:
         return self.learners.get(learner) or LearnerActivity(learner=learner)
 
     def _update(self, learner: str, **fields: Any) -> None:
-        self.learners[learner] = self._get(learner).changed(**fields)
+        if (returned := self._summed.pop(learner, None)) is not None:
+            self._add_to_others(returned, -1)
+        self.learners[learner] = (returned or self._get(learner)).changed(**fields)
+
+
+def _others(region: str) -> str:
+    return f"{region[: NAME_LENGTH_MAX - len('.others')]}.others"
 
 
 def _has_diverged(report: LearnerReport | None) -> bool:

@@ -101,6 +101,8 @@ class Recorder:
         stored = read_telemetry(index)
         self._samples, self._events = stored.samples, stored.events
         self._activity = Activity(stored.learners, heartbeat_seconds, now)
+        for one in membership.infos_of(membership.training):
+            self._activity.set_active(one.learner, one.region)
         self._unwritten: list[tuple[float, Log]] = []
         self._record: RunRecord | None = None
         self._started_unix: float | None = None
@@ -108,10 +110,12 @@ class Recorder:
         self._sampled_steps = {one.learner: one.steps for one in membership.infos()}
         self._sampled_timings: dict[str, Timing] = {}
         self._silent_relays: set[str] = set()
+        self._interrupted = membership.incarnations(membership.live)
+        """The learners that were live when the last broker ended, and have not joined this one."""
 
     def start(self, incarnation: str, unix: float) -> None:
         """Note the start of this broker, which may be a restart or a takeover."""
-        self.observe([log("info", "broker.started", incarnation=incarnation)], unix)
+        self.observe([log("warning" if self._interrupted else "info", "broker.started", incarnation=incarnation)], unix)
 
     def beat(self, learner: str, message: Progress, now: float, unix: float) -> None:
         """Record a learner's heartbeat."""
@@ -137,9 +141,12 @@ class Recorder:
             learner = fields.get("id") if fields.get("role") == "worker" else fields.get("learner")
             if learner:
                 self._activity.observe(learner, event, unix)
+                if event.event == "client.joined" and self._interrupted.pop(learner, None) == fields["incarnation"]:
+                    fields = {**fields, "is_reconnect": True}
             if is_notable(event):
                 if known := self._activity.learners.get(learner or ""):
-                    fields = {"region": known.region, **fields}
+                    host = known.report.host if known.report and known.presence != "joined" else ""
+                    fields = {"region": known.region, **({"host": host} if host else {}), **fields}
                 self._unwritten.append((unix, Log(event.level, event.event, fields)))
 
     def tick(self, now: float, unix: float) -> None:

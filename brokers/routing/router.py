@@ -339,7 +339,7 @@ class Router:
                     instructions += state.points.make_room(state.record, state.validations.best)
             instructions += self._sweep()
             instructions += self._poll_alerts(event)
-            state.membership.archive_idle(state.unix)  # last, because a rollback would not undo it in memory
+            state.membership.archive_idle(now, state.unix)  # last, because a rollback would not undo it in memory
         if now - state.notified_at >= settings.beat_seconds:
             instructions.append(state.hint("beat"))
         return instructions

@@ -100,7 +100,7 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
 
 def _workers(summary: Summary) -> str:
     """Give the most that trained at once, and the total if some were replaced."""
-    peak, total = summary.num_learners_peak, len(summary.workers) or summary.num_learners
+    peak, total = summary.num_learners_peak, max(len(summary.workers), summary.num_learners)
     if not peak:
         return f"{total} in all" if total else "-"
     return f"{peak} ({total} in all)" if total > peak else str(peak)

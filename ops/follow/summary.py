@@ -239,7 +239,7 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
         "num_parameters": status.num_parameters,
         "num_fragments": min(num_fragments, len(status.fragments)),
         "has_buffers": len(status.fragments) > num_fragments,
-        "num_learners": len(status.learners),
+        "num_learners": status.num_learners,
         "workers": worker_shares(status),
         "relays": tuple(_link(relay) for relay in status.relays),
         "sites": site_views(status),

@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 from typing import Final
 
+from isles.ops.monitor.health import place_text
 from isles.ops.monitor.view import TimelineEvent
 from isles.proto.messages import TimelineEntry
 
@@ -17,9 +18,9 @@ TEMPLATES: Final = {
     "client.refused": "{role} {id} was refused: {text}",
     "client.unblocked": "{id} reaches all ports now.",
     "client.revoked": "{role} {id} was disconnected because its key {key} was revoked.",
-    "learner.silent": "Learner {learner} stopped sending heartbeats.",
+    "learner.silent": "Learner {learner} stopped sending heartbeats{where}.",
     "learner.returned": "Learner {learner} is back after {silent_seconds} s of silence.",
-    "learner.expired": "Learner {learner} lost its lease after {silent_seconds} s of silence.",
+    "learner.expired": "Learner {learner} counts as lost after {silent_seconds} s of silence{where}.",
     "learner.resumed": "Learner {learner} takes steps again.",
     "learner.keeping_up": "Learner {learner} is no longer a straggler.",
     "rounds.awaited_first": "Rounds are slow, so learners now wait for each and train from the merged weights.",
@@ -68,11 +69,19 @@ ROLE_AND_NAME: Final = re.compile(r"^(\w+) (\1(-\S+)?)(?= )", re.IGNORECASE)
 
 def describe_entry(entry: TimelineEntry) -> TimelineEvent:
     fields = entry.fields
-    if template := TEMPLATES.get(entry.event):
-        text = template.format_map(defaultdict(lambda: "?", fields, role=str(fields.get("role")).capitalize()))
+    if template := _template(entry):
+        where = f", {place_text(str(fields['host']))}" if "host" in fields else ""
+        role = str(fields.get("role")).capitalize()
+        text = template.format_map(defaultdict(lambda: "?", fields, role=role, where=where))
         text = ROLE_AND_NAME.sub(lambda found: found[2] if found[3] else f"The {found[2]}", text)
     else:
         text = str(fields.get("text") or " ".join([entry.event, *(f"{name}={one}" for name, one in fields.items())]))
     learner = fields.get("id" if fields.get("role") == "worker" else "learner", "")
     region = fields.get("region", "")
     return TimelineEvent(entry.seq, entry.unix, entry.level, entry.event, text, str(learner), str(region), fields)
+
+
+def _template(entry: TimelineEntry) -> str | None:
+    if (entry.event, entry.level) == ("broker.started", "warning"):
+        return "The broker started again. The last one ended while workers were connected."
+    return "{role} {id} reconnected." if entry.fields.get("is_reconnect") else TEMPLATES.get(entry.event)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from statistics import median_high
 from typing import Final
 
 from isles.brokers.monitoring.slow_rounds import LARGE_FRACTION, RoundTimes, advice, round_times, slowest_part
@@ -25,7 +24,7 @@ def worker_shares(status: Status) -> tuple[WorkerShare, ...]:
     if not (total := sum(one.tokens_merged for one in learners)):
         return ()
     return tuple(
-        WorkerShare(one.learner, one.region, one.tokens_merged / total, _waiting_fraction(one.timing))
+        WorkerShare(one.learner, one.region, one.tokens_merged / total, _waiting_fraction(one.timing), one.num_learners)
         for one in sorted(learners, key=lambda one: (-one.tokens_merged, one.learner))
     )
 
@@ -38,8 +37,8 @@ def _waiting_fraction(timing: Timing | None) -> float | None:
 
 def rounds_view(status: Status, health: Health | None = None, recent_waiting: float | None = None) -> RoundsView | None:
     """Return None before the first round. With a live run's health and waiting share, name its present limit."""
-    versions = [head.version for head in status.fragments if head.version]
-    if not versions:
+    versions = [head.version for head in (status.fragments[:-1] if status.has_buffers else status.fragments)]
+    if not any(versions):
         return None
     learners = status.telemetry.learners if status.telemetry else ()
     live = {one.learner for one in status.learners if one.is_live}
@@ -55,14 +54,14 @@ def rounds_view(status: Status, health: Health | None = None, recent_waiting: fl
     )
     times = round_times(one.timing for one in learners if one.learner in awaited and one.presence != "archived")
     if times is None:
-        return RoundsView(median_high(versions), stragglers=stragglers)
+        return RoundsView(min(versions), stragglers=stragglers)
     write_seconds = status.store.write_seconds if status.store else 0.0
     if health is not None and health.verdict == "critical":
         limit = OUTAGES.get(health.findings[0].name, "an outage")
     else:
         limit = _limit(times, recent_waiting, max(versions), costs, stragglers, write_seconds)
     return RoundsView(
-        per_fragment=median_high(versions),
+        per_fragment=min(versions),
         steps=times.round_steps,
         seconds=times.round_seconds,
         waiting_fraction=times.waiting_fraction,

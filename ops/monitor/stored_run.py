@@ -71,6 +71,7 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> Ru
         settings_epoch=0 if record is None else len(record.past_sync),
         learners=learners[:LEARNERS_MAX],
         fragments=tuple(heads),
+        has_buffers=record is not None and len(heads) > record.sync.num_fragments,
         num_pending=index.num_pending(),
         totals=totals,
         sites=sites,

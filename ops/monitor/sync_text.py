@@ -76,7 +76,10 @@ def describe_shares(workers: Sequence[WorkerShare], shown: Collection[str] = ())
     regions: dict[str, list[WorkerShare]] = {}
     for one in workers:
         regions.setdefault(one.region, []).append(one)
-    return [_share("region", f"{name}, {counted(len(its), 'worker')}", its) for name, its in sorted(regions.items())]
+    return [
+        _share("region", f"{name}, {counted(sum(one.num_workers for one in its), 'worker')}", its)
+        for name, its in sorted(regions.items())
+    ]
 
 
 def _share(kind: str, name: str, workers: Sequence[WorkerShare]) -> SyncPart:

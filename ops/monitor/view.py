@@ -87,6 +87,8 @@ class WorkerShare:
     """Its share of the merged tokens."""
     waiting_fraction: float | None = None
     """Share of its time, since its last start, in which it has waited for rounds or in outages."""
+    num_workers: int = 1
+    """More for `REGION.others`."""
 
 
 @dataclass(frozen=True)
@@ -236,6 +238,7 @@ class RoundsView:
     """The rounds so far. The times are None until a worker has measured a round."""
 
     per_fragment: int
+    """Those of the fragment that has had the fewest."""
     steps: float | None = None
     """The time of a round in steps: from taking a delta to applying its version."""
     seconds: float | None = None

@@ -201,10 +201,12 @@ def _resuming(status: Status, events: Sequence[TimelineEvent]) -> set[str]:
     """Return the learners of the broker's earlier start that may still be loading.
 
     One that the earlier broker already missed counts only while nobody trains, or a restart would hide its outage.
+    If another has outlived the restart, the run was not resumed, and none counts.
     """
-    if status.uptime_seconds >= RESUME_SECONDS:
-        return set()
     started_unix = status.unix - status.uptime_seconds
+    has_survivor = any(one.unix >= started_unix and one.fields.get("is_reconnect") for one in events)
+    if status.uptime_seconds >= RESUME_SECONDS or has_survivor:
+        return set()
     missed_unix = {}
     if any(info.is_live and info.steps and info.last_seen_unix >= started_unix for info in status.learners):
         missed_unix = {

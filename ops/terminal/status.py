@@ -199,7 +199,7 @@ def _progress(view: RunView) -> str:
 
 
 def _totals(view: RunView, status: Status) -> Text:
-    totals, learners = status.totals, counted(len(status.learners), "learner")
+    totals, learners = status.totals, counted(status.num_learners, "learner")
     if view.is_live and not status.has_ended:
         expected = counted(sum(map(view.expects, view.learners)), "learner")
         learners = f"{sum(region.num_working for region in view.regions)} of {expected} working"

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.brokers.core import learner_registry
+from isles.brokers.core import learner_registry, membership
 from isles.brokers.core.learner_registry import ARCHIVE_SECONDS
 from isles.proto.auth.keys import AllowList
 from isles.proto.messages import (
@@ -72,6 +72,21 @@ def test_learner_churn_does_not_exhaust_the_quota(
     assert state.membership.num_active == 0
     assert state.membership.tokens_produced == 3000, "their tokens still count"
     assert len(broker.index.learners()) == 30
+
+
+def test_a_learner_that_is_archived_early_still_counts_for_its_key(settings, allow, public, monkeypatch):
+    monkeypatch.setattr(membership, "ABSENT_IDLE_MAX", 1)
+    broker = BrokerHarness(settings.model_copy(update={"learners_per_key_max": 3}), allowed=allow("sa"))
+    joined = [join_as(broker, number, public) for number in range(3)]
+    wait(broker, 60)
+    learners = broker.router.state.membership
+    assert (learners.num_active, learners.tokens_produced) == (1, 300)
+    assert isinstance(join_as(broker, 3, public)[1], Error)
+    client, welcome = joined[0]
+    assert isinstance(client.join(rejoin=welcome.rejoin), Welcome)
+    assert (learners.num_active, learners.num_active_of("service")) == (2, 3)
+    wait(broker)
+    assert learners.num_active_of("service") == 0
 
 
 @pytest.mark.parametrize("is_same_process", [True, False])
@@ -177,6 +192,7 @@ class RandomWorkload:
 def without_archiving(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with monkeypatch.context() as patch:
         patch.setattr(learner_registry, "ARCHIVE_SECONDS", float("inf"))
+        patch.setattr(membership, "ABSENT_LEASES", float("inf"))
         yield
 
 
@@ -192,6 +208,8 @@ def test_archiving_is_not_observable(
     public: Public,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    for limit in ("ABSENT_MAX", "ABSENT_IDLE_MAX"):
+        monkeypatch.setattr(membership, limit, 2)
     workloads = []
     for _ in range(2):
         broker = BrokerHarness(settings, allowed=allow("sa"))

@@ -6,9 +6,11 @@ from rich.console import Console, Group
 from isles.brokers.base.replies import log
 from isles.brokers.core.learner_registry import ARCHIVE_SECONDS
 from isles.brokers.core.ledger import RUN_RECORD
+from isles.brokers.core.membership import ABSENT_MAX
 from isles.brokers.monitoring import activity, history, timeline
 from isles.brokers.monitoring.recorder import read_telemetry
 from isles.ops.monitor.stored_run import view_of_index
+from isles.ops.monitor.sync_text import describe_shares
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.status import render
 from isles.proto.messages import (
@@ -173,11 +175,24 @@ def test_slow_steps_loading_leaving_and_a_paused_broker_are_not_silence(run, bro
     assert "learner.silent" not in events(view)
 
 
+def test_a_worker_that_vanishes_with_the_broker_is_missed_if_another_has_outlived_both(run, broker):
+    run.go(3)
+    run.workers.pop()
+    broker.restart()
+    for client in (run.peer, run.outer):
+        client.join()
+    view = run.go(12)
+    assert (run.state(), view.health.findings[0].name) == ("silent", "learner.silent")
+    assert next(one.text for one in view.events if one.level == "warning").startswith("The broker started again")
+    assert [one.text for one in view.events if one.learner == "founder"][-1] == "Worker founder reconnected."
+
+
 def test_a_killed_worker_that_loads_after_a_resume_is_not_silent(run, broker):
     run.go(3)
     run.workers.pop()
     broker.now += 1
     broker.restart()
+    run.peer.incarnation = "c3" * 8  # a resume starts all processes again
     for client in (run.peer, run.outer):
         client.join()
     assert "learner.silent" not in findings(run.go(20))
@@ -355,6 +370,31 @@ def test_the_smallest_shares_of_archived_workers_are_summed(monkeypatch):
     for _ in range(2):
         known.retain(lambda name: name == "eu-1")
         assert {one.learner: one.tokens_merged for one in known.listing()} == {"eu-1": 1, "eu-9": 9, "eu.others": 5}
+        assert known.learners["eu.others"].num_learners == 3
+    known.observe("eu-3", log("info", "client.joined", region="eu"), 0.0)
+    shares = {one.learner: (one.tokens_merged, one.num_learners) for one in known.listing()}
+    assert shares == {"eu-1": (1, 1), "eu-3": (3, 1), "eu-9": (9, 1), "eu.others": (2, 2)}
+
+
+def test_the_status_lists_only_the_last_of_many_vanished_workers_and_counts_all(run, broker, merge, monkeypatch):
+    monkeypatch.setattr(activity, "ARCHIVED_MAX", 4)
+    merge(0)
+    for number in range(ABSENT_MAX + 20):
+        spot = broker.client("worker", f"spot-{number}", f"{number:016x}")
+        spot.join(region="spot")
+        spot.ask(Progress(steps=1, tokens=7, telemetry=LearnerReport(host=f"node-{number}")))
+        broker.now += 0.01
+    assert len(run.go(20).learners) == ABSENT_MAX + 22, "an outage is shown whole at first"
+    for view in (run.go(50), view_of_index(broker.index, "folder")):
+        assert {one.learner for one in view.learners} == {
+            "founder",
+            "us-1",
+            *(f"spot-{20 + n}" for n in range(ABSENT_MAX)),
+        }
+        assert view.status.num_learners == ABSENT_MAX + 22
+        assert f"spot, {ABSENT_MAX + 20} workers" in describe_shares(view.workers)[1].value
+        [lost] = [one for one in view.events if (one.event, one.learner) == ("learner.expired", "spot-0")]
+        assert "on the host node-0" in lost.text
 
 
 def test_the_traffic_of_a_relay_is_summed_over_its_restarts_and_the_brokers(run, broker):

@@ -107,3 +107,13 @@ def test_a_worker_that_has_left_does_not_decide_the_limit():
     near, far = status.learners
     view = ViewBuilder("here").build(status.changed(learners=(near, far.changed(is_live=False))))
     assert view.rounds.limited_by == "the workers' steps"
+
+
+@pytest.mark.parametrize(
+    ("versions", "has_buffers", "fewest"), [((31, 4, 31), False, 4), ((9, 0), False, 0), ((31, 30, 2), True, 30)]
+)
+def test_the_rounds_are_those_of_the_trained_fragment_with_the_fewest(versions, has_buffers, fewest):
+    heads = [VersionInfo(fragment=at, version=one, parameters_digest="0" * 64) for at, one in enumerate(versions)]
+    status = view_of(worker("us-0")).status.changed(fragments=tuple(heads), has_buffers=has_buffers)
+    for text in texts(ViewBuilder("here").build(status)):
+        assert f"rounds {fewest} per fragment" in text
