@@ -21,6 +21,8 @@ def state_document(view: RunView) -> dict[str, Any]:
         "regions": [_region(one, view) for one in view.regions],
         "sites": [asdict(site) for site in view.sites],
         "site_mean": None if view.site_mean is None else asdict(view.site_mean),
+        "num_learners": len(view.learners) if view.status is None else view.status.num_learners,
+        "evaluations": {name: series[-1].value for name, series in view.history.evaluations.items() if series},
         "last_event": view.events[-1].seq if view.events else 0,
     }
 
@@ -35,7 +37,7 @@ def history_document(history: History) -> dict[str, Any]:
 
 def events_document(events: tuple[TimelineEvent, ...]) -> list[dict[str, Any]]:
     """Return the timeline, newest first."""
-    return [_scalars(one) for one in reversed(events)]
+    return [{**_scalars(one), "is_reconnect": "is_reconnect" in one.fields} for one in reversed(events)]
 
 
 def _region(region: RegionView, view: RunView) -> dict[str, Any]:

@@ -153,7 +153,10 @@ def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, m
     broker = deployment.start_broker()
     wait_for(browser, "#verdict", "Needs attention")
     wait_for(browser, '[data-learner="us-0"]', "training")
-    wait_for(browser, "#events", "eu-0 stopped sending heartbeats")
+    wait_for(browser, "#events .warn", "eu-0 stopped sending heartbeats, ")
+    wait_for(browser, "#events .warn", "The broker started again")
+    wait_for(browser, "#events", "us-0 reconnected")
+    wait_for(browser, "#loss-charts .heading", "broker restarted")
     deployment.until(broker, lambda: len(loss_curve()) > points)
     over_time = "return document.querySelectorAll('#loss-charts .plot')[1].data[0].y"
     deployment.until(broker, lambda: None in browser.execute_script(over_time))  # the outage breaks the line
@@ -278,3 +281,10 @@ def test_the_benchmark_runs_at_a_small_size():
     flags = ("--learners=2", "--viewers=2", "--seconds=1", "--repeats=1")
     output = subprocess.check_output([sys.executable, "-P", ROOT / "benchmarks" / "dashboard.py", *flags], text=True)
     assert re.search(r"dead worker visible +\d.*\nbroker +\d", output, re.DOTALL)
+
+
+def test_the_poll_does_not_grow_with_vanished_learners():
+    command = sys.executable, "-P", ROOT / "benchmarks" / "vanished_learners.py"
+    output = subprocess.check_output([*command, "--vanished=300", "--rounds=1", "--pairs=1"], text=True)
+    _, few, many = map(int, re.search(r"bytes of a poll(.*)", output)[1].split())
+    assert many < 1.05 * few

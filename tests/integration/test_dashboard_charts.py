@@ -1,34 +1,102 @@
-"""The scale and the marks of the dashboard's charts, in Chromium, on a made-up history."""
+"""The dashboard's page in Chromium, on made-up runs."""
 
-from contextlib import closing
+import math
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from isles.ops.dashboard.service import Dashboard
-from isles.ops.monitor.view import Health, History, LearnerView, Point, RegionView, RunView, TimelineEvent
+from isles.ops.monitor.event_text import describe_entry
+from isles.ops.monitor.view import Health, History, LearnerView, Point, RegionView, RunView
+from isles.proto.messages import RelayFacts, RelayInfo, TimelineEntry
 from support.wait import until
 
 pytestmark = pytest.mark.long
 
-BEGAN = 1_700_000_000
+BEGAN, DAY = 1_700_000_000, 86_400
 PLOTS = "return [...document.querySelectorAll('#loss-charts .plot')].map((plot) => plot._fullLayout?.{})"
+FILLED = """return [...document.querySelectorAll('#loss-charts .plot')].map((plot) => {
+  const [area, line] = ['.nsewdrag', '.js-line'].map((part) => plot.querySelector(part)?.getBoundingClientRect());
+  return line ? (Math.min(line.bottom, area.bottom) - Math.max(line.top, area.top)) / area.height : 0;
+})"""
+LOSSES = [9.0, 6.0, *(3 - at / 100 for at in range(98))]
+
+
+class Page:
+    """A browser on a dashboard whose view the test sets."""
+
+    def __init__(self, browser, wait_for):
+        self.browser, self._wait_for, self.view = browser, wait_for, None
+        self.run = browser.execute_script
+
+    def find(self, selector, text=""):
+        return self._wait_for(self.browser, selector, text)
+
+    def texts(self, selector):
+        return [one.text for one in self.browser.find_elements("css selector", selector) if one.is_displayed()]
+
+    def resize(self, width, height):
+        size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 640}
+        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+
+    def change(self, view):
+        self.view = replace(view, revision=self.view.revision + 1, store=f"{self.view.store}+")
+
+    def until(self, script, check):
+        until(lambda: check(self.run(script)), "the page", details=lambda: str(self.run(script)))
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(Path(__file__).resolve().parents[2])
+        from benchmarks.measure.browser import open_browser, wait_for
+    with open_browser() as browser:
+        yield browser, wait_for
+
+
+@pytest.fixture
+def show(chromium):
+    page = Page(*chromium)
+
+    def open_page(view, size=(1280, 900)):
+        page.view = view
+        page.resize(*size)
+        page.browser.get(stack.enter_context(closing(Dashboard(lambda: page.view, port=0))).url)
+        page.find("#loss-charts .js-line")
+        return page
+
+    with ExitStack() as stack:
+        yield open_page
+        errors = [one for one in page.browser.get_log("browser") if one["level"] == "SEVERE"]
+        page.browser.get("about:blank")
+        assert errors == []
+
+
+def curve_of(values, step_seconds):
+    return tuple(Point(BEGAN + step_seconds * at, 1000 * at, value) for at, value in enumerate(values))
+
+
+def events_of(*rows):
+    return tuple(
+        describe_entry(TimelineEntry(seq=seq, unix=BEGAN + seconds, level=level, event=event, fields=fields))
+        for seq, (seconds, level, event, fields) in enumerate(rows, 1)
+    )
+
+
+def joined(seconds, name, role="worker", **fields):
+    return seconds, "info", "client.joined", {"role": role, "id": name, **fields}
 
 
 def view_of(losses):
-    curve = tuple(Point(BEGAN + 10 * at, 1000 * at, loss) for at, loss in enumerate(losses))
-    events = tuple(
-        TimelineEvent(seq, BEGAN + seconds, "info", event, learner=learner)
-        for seq, (seconds, event, learner) in enumerate(
-            [
-                (-5, "client.joined", "us-1"),  # before the first point
-                (200, "client.joined", "<b>eu-1"),
-                (300, "client.joined", ""),  # a relay
-                (600, "learner.silent", "us-1"),
-            ],
-            1,
-        )
+    curve = curve_of(losses, 10)
+    events = events_of(
+        joined(-5, "us-1"),  # before the first point
+        joined(200, "<b>eu-1"),
+        joined(300, "relay-eu", "relay"),
+        (600, "warning", "learner.silent", {"learner": "us-1"}),
     )
     regions = (
         RegionView("eu", (LearnerView("worker-eu-1", "eu", "training", host="3f2a9c01b7de"),)),
@@ -38,44 +106,116 @@ def view_of(losses):
     return RunView("here", Health("healthy", ""), 1, True, "demo", history=history, events=events, regions=regions)
 
 
-def test_the_loss_comes_first_on_a_scale_that_hides_only_its_first_values(monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).resolve().parents[2])
-    from benchmarks.measure.browser import open_browser, wait_for
+def week_of_a_fleet():
+    """Two regions on several hosts, one behind a relay. One worker was restarted, and one was lost with the broker."""
 
-    losses = [9.0, 6.0, *(3 - at / 100 for at in range(98))]
-    views = [view_of(losses)]
+    def learner(name, state, host, share):
+        speed = 5000.0 * (state == "training")
+        return LearnerView(name, name[:2], state, host=host, merged_share=share, tokens_per_second=speed, loss=1.6)
+
+    facts = RelayFacts(region="eu", round_trip_seconds=0.085)
+    eu = learner("eu-0", "training", "paris-1", 0.4), learner("eu-1", "gone", "paris-2", 0.1)
+    regions = (
+        RegionView("eu", eu, (RelayInfo(relay="relay-eu", is_live=True, last_seen_unix=BEGAN, facts=facts),)),
+        RegionView("us", tuple(learner(f"us-{n}", "training", f"ohio-{n // 8}", 0.025) for n in range(20))),
+    )
+    events = events_of(
+        *((second, "info", "outer.leased", {"outer": "outer", "fragments": "0"}) for second in range(150)),
+        (2 * DAY, "warning", "learner.silent", {"learner": "us-9", "host": "ohio-1"}),
+        (2 * DAY + 8, "warning", "learner.expired", {"learner": "us-9", "host": "ohio-1", "silent_seconds": 10}),
+        joined(2 * DAY + 20, "us-9"),
+        (5 * DAY, "warning", "broker.started", {}),
+        joined(5 * DAY + 1, "eu-0", is_reconnect=True),
+        (5 * DAY + 10, "warning", "learner.expired", {"learner": "eu-1", "host": "paris-2", "silent_seconds": 10}),
+    )
+    loss = curve_of((1.5 + 9 * (at + 1) ** -0.5 + math.sin(at) / 100 for at in range(1000)), 600)
+    recall = {"validation_recall@20": curve_of((0.3 - 0.29 / (at + 1) for at in range(20)), 30_000)}
+    history = History(train_loss=loss, learners=loss, evaluations=recall, metrics={"gradient_norm": loss})
+    name = "recommender-" * 5
+    return replace(view_of([]), name=name, unix=BEGAN + 7 * DAY, history=history, events=events, regions=regions)
+
+
+def test_the_loss_comes_first_on_a_scale_that_hides_only_its_first_values(show):
+    page = show(view_of(LOSSES))
 
     def await_top(low, high):
-        def tops():
-            return [one[1] if one else -1 for one in browser.execute_script(PLOTS.format("yaxis.range"))]
+        page.until(PLOTS.format("yaxis.range"), lambda ranges: all(one and low <= one[1] < high for one in ranges))
 
-        until(lambda: all(low <= top < high for top in tops()), "the scale", details=lambda: str(tops()))
+    await_top(2.7, 2.9)
+    page.find("#loss-charts .start", "hidden first values").click()
+    await_top(9, 10)
+    page.find("#loss-charts .start", "Hide first values").click()
+    await_top(2.7, 2.9)
 
-    with closing(Dashboard(lambda: views[-1], port=0)) as server, open_browser() as browser:
-        browser.get(server.url)
-        wait_for(browser, "#loss-charts .js-line")
-        await_top(2.7, 2.9)
-        wait_for(browser, "#loss-charts .start", "hidden first values").click()
-        await_top(9, 10)
-        wait_for(browser, "#loss-charts .start", "Hide first values").click()
-        await_top(2.7, 2.9)
+    page.find("#loss-charts .heading", "worker lost")
+    page.until(PLOTS.format("annotations.map((one) => one.hovertext)"), [[], ["beu-1: joined", "us-1: lost"]].__eq__)
+    page.find("#working", "in 1 region")
 
-        wait_for(browser, "#loss-charts .heading", "worker lost")
-        wait_for(browser, "#loss-charts .annotation")
-        marks = browser.execute_script(PLOTS.format("annotations.map((one) => one.hovertext)"))
-        assert marks == [[], ["beu-1: joined", "us-1: lost"]]
-        wait_for(browser, "#working", "in 1 region")
+    page.change(view_of([*LOSSES[:9], 2.5, 8.0, *LOSSES[9:]]))  # a spike is never hidden
+    await_top(9, 10)
+    assert page.texts("#loss-charts .start") == []
 
-        views.append(
-            replace(view_of([*losses[:9], 2.5, 8.0, *losses[9:]]), revision=2, store="another")
-        )  # a spike is never hidden
-        await_top(9, 10)
-        assert browser.find_elements("css selector", "#loss-charts .start") == []
+    page.resize(390, 700)
+    page.find('[data-learner="worker-eu-1"]', "3f2a9c01b7de")
+    assert page.run("return document.querySelector('.plot').getBoundingClientRect().bottom") < 700
 
-        phone = {"width": 390, "height": 700, "deviceScaleFactor": 1, "mobile": True}
-        browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)
-        wait_for(browser, '[data-learner="worker-eu-1"]', "3f2a9c01b7de")
-        assert browser.execute_script("return document.querySelector('.plot').getBoundingClientRect().bottom") < 700
-        for box in ("document.documentElement", "document.querySelector('#learners').parentNode"):
-            assert browser.execute_script(f"return {box}.scrollWidth <= {box}.clientWidth"), box
-        assert [one for one in browser.get_log("browser") if one["level"] == "SEVERE"] == []
+
+def test_the_visible_losses_fill_the_plot_however_high_the_first_ones_were(show):
+    page = show(view_of([0.01 + 60 * math.exp(-at / 4) for at in range(100)]))
+    page.find("#loss-charts .start")
+    page.until(FILLED, lambda shares: min(shares) > 0.85)
+    for button in page.browser.find_elements("name", "log"):
+        button.click()
+    page.until(PLOTS.format("yaxis.type"), ["log", "log"].__eq__)
+    assert all(0.85 < share < 1 for share in page.run(FILLED))
+
+
+def test_a_week_of_a_fleet_shows_who_was_lost_and_where(show):
+    from selenium.webdriver import ActionChains, Keys
+
+    page = show(week_of_a_fleet())
+    page.until(FILLED, lambda shares: min(shares) > 0.85)
+    page.find("#learners", "relay relay-eu: 85 ms round trip")
+    page.find("#validation-charts h2", "Validation recall@20")
+    page.find("#loss", "validation recall@20 0.2855")
+    assert page.texts("#loss-charts .key") == ["Training", "Training"]
+
+    ActionChains(page.browser).move_to_element(page.find("#loss-charts .annotation-text-g", "✕▲")).perform()
+    page.find("#loss-charts .hovertext", "us-9: lostus-9: joined")
+    assert page.run(PLOTS.format("annotations.at(-1)?.hovertext"))[1] == "broker: restarted<br>eu-1: lost"
+
+    assert "lost paris-2" in page.find('[data-learner="eu-1"].warn').text
+    page.find("#event-filter").send_keys("lost")
+    assert [text.rpartition(" ")[2] for text in page.texts("#events .warn p")] == ["paris-2.", "ohio-1.", "ohio-1."]
+    page.find("#event-filter").send_keys(Keys.BACKSPACE * 4)
+
+    for selector, label, then in (
+        ("[name=log]", "log", "[name=log][aria-pressed=true]"),
+        ("#learners .more", "Show all 20", '[data-learner="us-19"]'),
+        ("#events .more", "Show older events", "#events li:nth-child(156)"),
+    ):
+        page.find(selector, label).send_keys(Keys.ENTER)
+        page.find(then)
+        assert page.run("return document.activeElement.matches(arguments[0])", f"{selector}, #events")
+
+
+def test_printing_draws_the_charts_that_are_off_screen(show):
+    page, last = show(week_of_a_fleet()), "return document.querySelector('#metric-charts .plot').data?.[0].y.at(-1)"
+    page.until(last, bool)
+    page.change(replace(page.view, history=replace(page.view.history, metrics={"gradient_norm": curve_of([4, 7], 9)})))
+    page.find("#metric-charts .heading", "7.000")
+    assert page.run(last) != 7
+    page.browser.print_page()
+    assert page.run(last) == 7
+
+
+def test_a_phone_shows_the_shares_of_a_finished_run(show):
+    page = show(week_of_a_fleet(), (390, 700))
+    assert page.texts("#learners thead th") == ["Learner", "State", "Tokens/s", "Merged share"]
+    for box in ("document.documentElement", "document.querySelector('#learners').parentNode"):
+        assert page.run(f"return {box}.scrollWidth <= {box}.clientWidth"), box
+    assert page.find("h1").size["height"] < 30
+    assert page.find("[name=log]").size["height"] >= 36
+    page.change(replace(page.view, health=Health("finished", "")))
+    page.find("#verdict", "Finished")
+    assert page.texts('[data-learner="eu-0"] .number') == ["40.0 %"]

@@ -50,8 +50,9 @@ function loader(path, show) {
 }
 
 const loadTimeline = loader("api/events", (events) => {
-  showTimeline(events);
   setMarks(events);
+  showTimeline(events);
+  showLearners(state);
   redrawCharts();
 });
 const loadHistory = loader("api/history", showCharts);
@@ -68,9 +69,9 @@ function showDetails() {
 }
 
 function showDisconnected() {
-  if (state.health?.verdict === "finished") return; // its figures are final
-  const summary = "The dashboard server does not answer; the run may be unaffected. Check your connection, or start it "
-    + "again with `isles dashboard`. This page keeps trying.";
+  if (["finished", "stopped"].includes(state.health?.verdict)) return; // `isles up` stops serving then
+  const summary = "The dashboard server does not answer; the run may be unaffected. This page keeps trying. Check your "
+    + "connection, or run `isles dashboard` and open its link.";
   showOverview({ ...state, is_live: false, health: { verdict: "disconnected", summary, findings: [] } });
 }
 

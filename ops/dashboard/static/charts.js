@@ -5,9 +5,11 @@ import { counted, number } from "./format.js";
 import { marksBetween, marksLayout, SYMBOLS } from "./marks.js";
 
 const MARKERS_MAX = 40; // more markers than this hide the line
-const SITE_CHARTS_MAX = 3; // one row
+const ROW_CHARTS = 3;
 const EARLY = 0.25; // the share of the tokens so far in which a loss may lie above its chart
 const SQUEEZE = 1.5; // only if it would make the scale this many times longer
+const PADDING = 0.05; // of such a scale, for the markers at its ends
+const AXIS_PIXELS = 58; // left of a plot
 const FROM_ZERO = { rangemode: "tozero" };
 const SHARE = { ...FROM_ZERO, tickformat: ".2~%", hoverformat: ".1%" };
 const RATE = { ...FROM_ZERO, tickformat: "~s", hoverformat: ".3~s" };
@@ -20,6 +22,8 @@ let showsStart = false;
 let outages = []; // the middle of each, since a validation may come before the first sample after it
 
 range.addEventListener("change", redrawCharts);
+window.addEventListener("beforeprint", drawAll);
+matchMedia("print").addEventListener("change", drawAll); // the paper has another width
 
 function describe(history) {
   const loss = {
@@ -27,16 +31,18 @@ function describe(history) {
     isLoss: true,
     empty: 'No loss yet. A custom loop reports it with learner.step(…, metrics={"loss": loss}).',
   };
-  const named = (curves, label) => Object.entries(curves).map(([title, curve]) => (
-    { title, lines: { [label]: curve }, note: number(curve.value.at(-1)) }));
+  const metric = (title, label, curve) => ({ title, lines: { [label]: curve }, note: number(curve.value.at(-1)) });
+  const evaluation = ([name, curve]) => (
+    { ...metric(name.replace(/^validation_/, "Validation "), "Validation", curve), byTokens: true, hasMarkers: true });
   const atSites = ([name, curve]) => ({
     title: `Validation ${name} at the sites`,
     byTokens: true,
     lines: { "Weighted mean": curve, ...(name === "loss" && { "Worst site": history.worst_site_loss }) },
   });
   const siteMeans = Object.entries(history.site_means).sort(([a], [b]) => (b === "loss") - (a === "loss"));
+  const evaluations = Object.entries(history.evaluations).map(evaluation);
   return {
-    "site-charts": siteMeans.slice(0, SITE_CHARTS_MAX).map(atSites),
+    "validation-charts": [...siteMeans.slice(0, ROW_CHARTS).map(atSites), ...evaluations.slice(0, ROW_CHARTS)],
     "loss-charts": [{ title: "Loss by tokens", byTokens: true, ...loss }, { title: "Loss over time", ...loss }],
     "run-charts": [
       {
@@ -55,7 +61,7 @@ function describe(history) {
       { title: "Time blocked", note: "in isles, without waits for rounds", lines: { Blocked: history.blocked_fraction }, y: SHARE },
       { title: "Learning rate", lines: { Mean: history.learning_rate }, y: { ...FROM_ZERO, tickformat: ".2~e" } },
     ],
-    "metric-charts": [...named(history.evaluations, "Evaluator"), ...named(history.metrics, "Mean")],
+    "metric-charts": [...evaluations.slice(ROW_CHARTS), ...Object.entries(history.metrics).map(([name, curve]) => metric(name, "Mean", curve))],
   };
 }
 
@@ -79,6 +85,12 @@ export function showCharts(history) {
 
 export function redrawCharts() {
   for (const chart of charts.values()) chart.invalidate();
+}
+
+/** Draw every chart at once, also those off screen. */
+function drawAll() {
+  redrawCharts();
+  for (const chart of charts.values()) chart.draw(true);
 }
 
 /** Load Plotly once, or again after a failure. It is large, so call this after the rest of the page is shown. */
@@ -106,16 +118,23 @@ function inRange({ unix, tokens, value }) {
   return { unix: unix.slice(first), tokens: tokens.slice(first), value: value.slice(first) };
 }
 
-/** Return the top of a loss chart's scale, and how many first values lie above it. Once a curve is in the scale, it stays. */
-function ceiling(curves) {
+/** Return the ends of a loss chart's scale, and how many first values lie above it. Once a curve is in the scale, it stays. */
+function lossScale(curves) {
   const points = curves.flatMap(({ tokens, value }) => value.map((y, index) => ({ x: tokens[index], y })));
   const end = Math.max(...points.map(({ x }) => x));
   const level = Math.max(...points.filter(({ x }) => x > EARLY * end).map(({ y }) => y));
   const later = curves.flatMap(({ value }) => (value.some((y) => y <= level) ? value.slice(value.findIndex((y) => y <= level)) : []));
   const [low, high] = [Math.min(...points.map(({ y }) => y)), Math.max(...points.map(({ y }) => y))];
-  const top = low + 1.05 * (Math.max(...later) - low); // with room for the highest marker
+  const top = Math.max(...later);
   const isSqueezed = later.length > 2 && top > low && high - low > SQUEEZE * (top - low);
-  return { top, numAbove: isSqueezed ? points.filter(({ y }) => y > top).length : 0 };
+  return { low, top, numAbove: isSqueezed ? points.filter(({ y }) => y > top).length : 0 };
+}
+
+/** Return Plotly's limits for such a scale. With only the upper one, it would pad the bottom by the hidden values. */
+function limits({ low, top }, isLog) {
+  if (isLog && low <= 0) return { clipmax: top };
+  const at = (share) => (isLog ? low * (top / low) ** share : low + (top - low) * share);
+  return { clipmin: at(-PADDING), clipmax: at(1 + PADDING) };
 }
 
 /** Return a curve's points over time, with a null in each outage, at which Plotly breaks the line. */
@@ -158,20 +177,22 @@ class Chart {
   /** Choose the points, the scale and the marks, and name them in the heading. */
   select() {
     const { spec } = this;
-    const labels = Object.keys(spec.lines);
     this.lines = Object.entries(spec.lines).map(([name, curve]) => [name, inRange(curve)]);
     const curves = this.lines.map(([, curve]) => curve);
-    const { top, numAbove } = spec.isLoss ? ceiling(curves) : {};
-    this.top = numAbove && !showsStart ? top : undefined;
-    this.marks = spec.byTokens ? [] : marksBetween(Math.min(...curves.map(({ unix }) => unix[0] ?? Infinity)), newestUnix);
-    const kinds = Object.keys(SYMBOLS).filter((kind) => spec.isLoss && this.marks.some((one) => one.kind === kind));
+    const scale = spec.isLoss ? lossScale(curves) : {};
+    this.limits = scale.numAbove && !showsStart ? limits(scale, this.isLog) : {};
+    const first = Math.min(...curves.map(({ unix }) => unix[0] ?? Infinity));
+    this.marks = spec.byTokens ? [] : marksBetween(first, newestUnix, this.plot.clientWidth - AXIS_PIXELS);
+    const kinds = Object.keys(SYMBOLS).filter((kind) => spec.isLoss && this.marks.some(({ names }) => names.has(kind)));
+    const key = ([label, curve], index) => curve.value.length && h("span", { class: index ? "key second" : "key" }, label);
+    const startLabel = showsStart ? "Hide first values" : `Show ${counted(scale.numAbove, "hidden first value")}`;
     update(this.heading,
       h("h2", {}, spec.title),
       spec.note && h("span", { class: "muted" }, spec.note),
-      labels.length > 1 && labels.map((label) => h("span", { class: "key" }, label)),
-      kinds.map((kind) => h("span", { style: `color: var(--${kind})` }, `${SYMBOLS[kind]} worker ${kind}`)),
-      numAbove && h("button", { class: "start" }, showsStart ? "Hide first values" : `Show ${counted(numAbove, "hidden first value")}`),
-      spec.isLoss && h("button", { "aria-pressed": this.isLog, title: "Logarithmic scale" }, "log"));
+      this.lines.length > 1 && this.lines.map(key),
+      kinds.map((kind) => h("span", { style: `color: var(--${kind})` }, `${SYMBOLS[kind]} ${kind === "restarted" ? "broker" : "worker"} ${kind}`)),
+      scale.numAbove && h("button", { name: "start", class: "start" }, startLabel),
+      spec.isLoss && h("button", { name: "log", "aria-pressed": this.isLog, title: "Logarithmic scale" }, "log"));
   }
 
   invalidate() {
@@ -190,7 +211,7 @@ class Chart {
     const traces = this.lines.map(([name, curve], index) => ({
       name,
       ...(this.spec.byTokens ? { x: curve.tokens, y: curve.value } : overTime(curve)),
-      mode: curve.value.length <= (this.spec.isLoss && index ? MARKERS_MAX : 1) ? "lines+markers" : "lines",
+      mode: curve.value.length <= (this.spec.hasMarkers || (this.spec.isLoss && index) ? MARKERS_MAX : 1) ? "lines+markers" : "lines",
       line: { color: index ? colours.second : colours.first, width: 1.75, dash: index ? this.spec.secondDash : "solid" },
       marker: { size: 5 },
     }));
@@ -214,7 +235,7 @@ class Chart {
     return {
       width,
       height: this.plot.clientHeight,
-      margin: { l: this.spec.isLoss ? 36 : 58, r: 10, t: 14, b: 24 },
+      margin: { l: this.spec.isLoss ? 36 : AXIS_PIXELS, r: 10, t: 14, b: 24 },
       ...marksLayout(this.marks, colours),
       paper_bgcolor: colours.card,
       plot_bgcolor: colours.card,
@@ -227,7 +248,7 @@ class Chart {
       xaxis: { ...axis, ...x, showgrid: false, nticks: Math.round(width / 80), tickangle: 0, spikecolor: colours.muted, spikethickness: 1 },
       yaxis: {
         ...axis, type: this.isLog ? "log" : "linear", showline: false, automargin: true, nticks: 6,
-        exponentformat: "e", minorloglabels: "complete", hoverformat: ".5~g", autorangeoptions: { clipmax: this.top }, ...this.spec.y,
+        exponentformat: "e", minorloglabels: "complete", hoverformat: ".5~g", autorangeoptions: this.limits, ...this.spec.y,
       },
     };
   }

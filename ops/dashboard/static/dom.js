@@ -10,9 +10,11 @@ export function h(tag, attributes, ...children) {
   return element;
 }
 
-/** Replace the children of `parent`, changing only what differs, so that focus and selected text survive. */
+/** Replace the children of `parent`, changing only what differs, so that selected text survives. A named button keeps the focus. */
 export function update(parent, ...children) {
+  const focused = parent.contains(document.activeElement) && document.activeElement.name;
   patch(parent, h("div", {}, children));
+  if (focused) (parent.querySelector(`[name="${CSS.escape(focused)}"]`) ?? parent).focus({ preventScroll: true });
 }
 
 function patch(parent, model) {

@@ -2,6 +2,7 @@
 
 import { byId, h, matches, update } from "./dom.js";
 import { ago, amount, counted, duration, number, percent, rate } from "./format.js";
+import { isLost } from "./marks.js";
 
 const TONES = { silent: "bad", quarantined: "bad", stalled: "warn", training: "good", starting: "info", draining: "info" };
 const RANKS = { bad: 0, warn: 1, good: 2, info: 2, idle: 3 };
@@ -11,26 +12,33 @@ const hasVanished = (learner) => ["silent", "left", "gone"].includes(learner.sta
 const isDeserted = (region) => region.learners.every(hasVanished);
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 const hasDiverged = (learner) => learner.not_finite.includes("loss");
+const wasLost = (learner) => learner.state === "silent" || (learner.state === "gone" && isLost(learner.learner));
+
+function stateText(learner) {
+  if (learner.state === "silent") return `silent ${duration(learner.last_seen_seconds)}`;
+  return wasLost(learner) ? "lost" : learner.state;
+}
 
 function tone(learner) {
-  if (!learner.is_expected) return "idle";
+  if (!learner.is_expected) return wasLost(learner) ? "warn" : "idle";
   return learner.state === "training" && hasDiverged(learner) ? "warn" : (TONES[learner.state] ?? "idle");
 }
 
 // Heading, classes and text. Narrow screens hide the `wide` and then the `medium` columns, and show what is `narrow`.
+// A run that does not train has no `speed`.
 const COLUMNS = [
   ["Learner", "name", (one) => [one.learner, h("small", { class: "narrow muted" }, one.host)]],
-  ["State", "state", (one) => (one.state === "silent" ? `silent ${duration(one.last_seen_seconds)}` : one.state)],
+  ["State", "state", stateText],
   ["Host", "name medium", (one) => one.host || "–"],
   ["Device", "name wide", (one) => one.device || "–"],
-  ["Tokens/s", "number", (one) => rate(one.tokens_per_second || null)],
+  ["Tokens/s", "number speed", (one) => rate(one.tokens_per_second || null)],
   ["Tokens", "number wide", (one) => amount(one.tokens)],
-  ["Merged share", "number medium", (one) => percent(one.merged_share)],
+  ["Merged share", "number", (one) => percent(one.merged_share)],
   ["Waiting", "number medium", (one) => percent(one.waiting_fraction)],
   ["Loss", "number medium", (one) => (hasDiverged(one) ? "not finite" : number(one.loss))],
   ["Learning rate", "number wide", (one) => number(one.learning_rate)],
   ["Blocked", "number wide", (one) => percent(one.blocked_fraction)],
-  ["Last contribution", "number", (one, state) => contributed(one.last_contribution_seconds, state)],
+  ["Last contribution", "number medium", (one, state) => contributed(one.last_contribution_seconds, state)],
 ];
 
 const table = byId("learners");
@@ -40,14 +48,14 @@ let shown;
 
 filter.addEventListener("input", () => showLearners(shown));
 table.addEventListener("click", ({ target }) => {
-  const region = target.dataset.expand;
-  if (region === undefined) return;
-  if (!expanded.delete(region)) expanded.add(region);
+  if (!target.matches(".more")) return;
+  if (!expanded.delete(target.name)) expanded.add(target.name);
   showLearners(shown);
 });
 
 export function showLearners(state) {
   shown = state;
+  table.classList.toggle("ended", ["finished", "stopped"].includes(state.health.verdict));
   const head = h("tr", {}, COLUMNS.map(([label, classes]) => h("th", { scope: "col", class: classes.replace("state", "") }, label)));
   const regions = state.regions.toSorted((a, b) => isDeserted(a) - isDeserted(b));
   const bodies = regions.map((region) => regionBody(region, state)).filter(Boolean);
@@ -64,10 +72,10 @@ const fullRow = (content) => h("tr", {}, h("td", { colspan: COLUMNS.length }, co
 
 function regionBody(region, state) {
   const all = region.learners.toSorted((a, b) => byName(a.learner, b.learner));
-  const found = all.filter((one) => matches(filter, one.learner, one.region, one.state, one.host, one.device));
+  const found = all.filter((one) => matches(filter, one.learner, one.region, one.state, wasLost(one) ? "lost" : "", one.host, one.device));
   if (filter.value && !found.length) return null;
   const live = found.filter((learner) => !hasVanished(learner)).sort((a, b) => RANKS[tone(a)] - RANKS[tone(b)]);
-  const vanished = found.filter(hasVanished).sort((a, b) => a.last_seen_seconds - b.last_seen_seconds);
+  const vanished = found.filter(hasVanished).sort((a, b) => wasLost(b) - wasLost(a) || a.last_seen_seconds - b.last_seen_seconds);
   const problems = live.filter((one) => RANKS[tone(one)] < RANKS.good).length;
   const limit = Math.max(2, Math.ceil(ROWS / state.regions.length), Math.min(problems, ROWS));
   const vanishedLimit = filter.value || state.regions.every(isDeserted) ? limit : VANISHED_ROWS;
@@ -79,11 +87,11 @@ function regionBody(region, state) {
   return h("tbody", {},
     regionHeading(region, all),
     (isFolded ? few : [...live, ...vanished]).map(row),
-    isLong && fullRow(h("button", { class: "more", "data-expand": region.region }, isFolded ? `Show all ${found.length}` : "Show fewer")));
+    isLong && fullRow(h("button", { class: "more", name: region.region }, isFolded ? `Show all ${found.length}` : "Show fewer")));
 }
 
 function regionHeading(region, learners) {
-  const present = learners.filter((one) => tone(one) !== "idle");
+  const present = learners.filter((one) => one.is_expected);
   const summary = present.length
     ? `${region.num_working} of ${present.length} working · ${rate(region.tokens_per_second)} tokens/s`
     : counted(learners.length, "learner");

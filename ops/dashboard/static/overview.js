@@ -24,6 +24,7 @@ export function showOverview(state) {
   byId("health").className = `card ${tone}`;
   byId("figures").hidden = !state.run;
   update(byId("run"), state.name);
+  byId("run").title = state.name ?? "";
   update(byId("about"), state.run && `${amount(state.num_parameters)} parameters · `, state.place);
   update(byId("verdict"), label);
   update(byId("summary"), !findings.some((one) => one.text === summary) && prose(summary));
@@ -61,6 +62,14 @@ function timeLeft({ health, is_live, eta_seconds, unix }) {
   return [`${duration(eta_seconds)} left`, `Finishes around ${date(unix + eta_seconds)}`];
 }
 
+/** Describe the last validation: its loss, or else its first other metric. */
+function validation({ site_mean, validation_loss, evaluations }) {
+  if (site_mean?.metrics.loss != null) return `validation ${number(site_mean.metrics.loss)} at the sites`;
+  const [other] = Object.entries(evaluations);
+  if (validation_loss == null && other) return `${other[0].replace(/^validation_/, "validation ")} ${number(other[1])}`;
+  return `validation ${number(validation_loss)}`;
+}
+
 function tiles(state) {
   const { totals, regions, is_live } = state;
   const working = regions.reduce((sum, region) => sum + region.num_working, 0);
@@ -68,18 +77,16 @@ function tiles(state) {
   const present = learners.filter((learner) => learner.is_expected).length;
   const isInUse = (region) => region.learners.some((learner) => learner.is_expected);
   const isActive = is_live && state.health.verdict !== "finished";
-  const siteLoss = state.site_mean?.metrics.loss;
-  const validation = siteLoss == null ? `validation ${number(state.validation_loss)}` : `validation ${number(siteLoss)} at the sites`;
   const tile = (id, label, value, note) =>
     h("div", { id, class: "card" }, h("dt", {}, label), h("dd", { class: "value" }, value), h("dd", {}, note));
   return [
-    tile("loss", "Training loss", number(state.train_loss), validation),
+    tile("loss", "Training loss", number(state.train_loss), validation(state)),
     isActive
       ? tile("speed", "Tokens per second", rate(state.tokens_per_second), `${amount(totals.tokens_produced)} trained`)
       : tile("speed", "Tokens trained", amount(totals.tokens_produced), "by all learners"),
     isActive
       ? tile("working", "Learners working", `${working} of ${present}`, `in ${counted(regions.filter(isInUse).length, "region")}`)
-      : tile("working", "Learners", amount(learners.length), `in ${counted(regions.length, "region")}`),
+      : tile("working", "Learners", amount(state.num_learners), `in ${counted(regions.length, "region")}`),
     tile("participation", "Learners per round", rate(state.participation),
       isActive ? `last round ${ago(state.last_round_seconds)}` : counted(totals.merged, "contribution")),
     tile("goodput", "Goodput", percent(state.goodput), `${amount(totals.rejected)} rejected, ${amount(totals.expired)} expired`),

@@ -2,6 +2,7 @@
 
 import { byId, h, matches, prose, update } from "./dom.js";
 import { timestamp } from "./format.js";
+import { kindOf } from "./marks.js";
 
 const TONES = { warning: "warn", error: "bad" };
 const PAGE_ROWS = 100;
@@ -22,11 +23,11 @@ list.addEventListener("click", ({ target }) => {
 export function showTimeline(events) {
   shown = events;
   const found = events.filter(
-    (one) => (!problemsOnly.checked || one.level in TONES) && matches(filter, one.event, one.text, one.learner, one.region),
+    (one) => (!problemsOnly.checked || one.level in TONES) && matches(filter, one.event, one.text, one.learner, one.region, kindOf(one)),
   );
   update(list,
     found.slice(0, limit).map(row),
-    found.length > limit && h("li", {}, h("button", { class: "more" }, "Show older events")),
+    found.length > limit && h("li", {}, h("button", { class: "more", name: "older" }, "Show older events")),
     !found.length && h("li", { class: "muted" }, "No events."));
 }
 
