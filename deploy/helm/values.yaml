@@ -49,6 +49,7 @@ relay: {}
 evaluator:
   replicas: 1
   gpus: 0
+  storage: 100Gi # the best and intermediate models, and the downloaded base model
 follower: # writes the model and summary.json to /data/result
   replicas: 1
   storage: 100Gi # the result and the downloaded base model

@@ -167,6 +167,5 @@ def chosen_model(path: object, *, wants_best: bool) -> KeptModel | None:
     if (best := KeptBest.find(path)) is not None:
         return best
     raise UsageError(
-        f"{path} has no models/best. A run keeps its best model with --early-stopping-patience or --save-best. "
-        "Leave out --best to use the last one."
+        f"{path} has no models/best, which a run's evaluator writes. Leave out --best to use the last model."
     )

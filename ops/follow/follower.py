@@ -14,7 +14,7 @@ from isles.ops.admin.run_settings import given_paths, settings_of
 from isles.ops.follow.ending import early_end_text
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.finalize import Finalizer
-from isles.ops.follow.kept_results import displaced_best_warnings
+from isles.ops.follow.kept_results import better_than_last, displaced_best_warnings
 from isles.ops.follow.live import Display, ProgressView
 from isles.ops.follow.outcome import End, Finalized
 from isles.ops.follow.summary import Summary, summarise
@@ -156,7 +156,8 @@ class Follower:
             num_learners_peak=poller.view.num_learners_peak if poller.view else 0,
             settings=settings_of(record, given_paths(self._folder), run_state) if record else {},
         )
-        summary = summary.model_copy(update={"name": self._folder.name_of(summary.name)})
+        name, better = self._folder.name_of(summary.name), better_than_last(self._folder, summary)
+        summary = summary.model_copy(update={"name": name, "is_best_better": better is not None})
         atomic_write(self._folder.summary, summary.model_dump_json(indent=2) + "\n")
         return summary
 

@@ -19,7 +19,7 @@ from isles.proto.observability.validation_marks import STRETCHES_MIN
 from isles.proto.run.local_tensors import missing_tensors
 from isles.proto.run.record import Budget
 from isles.workers.trainer.tasks.kinds import kind_of
-from isles.workers.trainer.training.saved_models import BEST_FOLDER, MERGED_BEST, trained_file
+from isles.workers.trainer.training.saved_models import MERGED_BEST, MODEL_FILE, trained_file
 
 TOKEN_UNITS: Final = {"B": 10**9, "M": 10**6, "k": 10**3}
 
@@ -59,7 +59,7 @@ class Hints:
         noun = "adapter" if is_adapter else "model" if has_folder else "parameters"
         last = str(self.shown(folder.model_dir if has_folder else folder.model))
         saved, source, merged = f"--run-dir {quote(str(folder.path))}", self._source(folder), "merged"
-        results = [(noun, last), *self._best(folder)]
+        results = [(noun, last)]
         if best is not None:
             results = [(f"best {noun}", str(self.shown(best.folder))), (f"last {noun}", last)]
         if best is not None and trained_file(best.folder) is not None:
@@ -67,11 +67,13 @@ class Hints:
             merged = MERGED_BEST
         elif best is not None:
             results.append(("note", "the commands use the last one, because the best was saved before 0.7.0"))
-        merge = f"{self._isles} export {source}{named} --merge --output {quote(str(folder.path / merged))}"
+        export = f"{self._isles} export {source}{named}{' --merge' * is_adapter}"
+        export += f" --output {quote(str(folder.path / merged))}"
+        is_bare = has_folder and best is not None and trained_file(best.folder) == best.folder / MODEL_FILE
         return [
             *results,
             ("sample", f"{self._isles} sample {saved} {kind.sample_flags}"),
-            *([("merge into base", merge)] if is_adapter else []),
+            *([("merge into base" if is_adapter else "export the best", export)] if is_adapter or is_bare else []),
             ("train longer", self._longer(folder, task, longer)),
             ("details", self._details(folder)),
             *self._start_over(folder, task),
@@ -103,10 +105,6 @@ class Hints:
 
     def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
         return self._longer(folder, task, flag)
-
-    def _best(self, folder: RunFolder) -> list[Step]:
-        best = folder.intermediate_models / BEST_FOLDER
-        return [("best model", str(self.shown(best)))] if best.exists() else []
 
     def _details(self, folder: RunFolder) -> str:
         return f"{self._isles} status {self._source(folder)}"

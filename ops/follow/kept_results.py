@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Final
 
 from isles.ops.admin.best_model import KeptBest
 from isles.ops.follow.summary import Summary
@@ -23,6 +24,11 @@ from isles.workers.trainer.training.saved_models import (
     read_best,
     write_record_file,
 )
+
+NOISE_FRACTION: Final = 0.02
+"""A loss is clearly worse than the best if it exceeds it by this fraction."""
+NOISE_GAIN_FRACTION: Final = 0.01
+"""It must also give back this fraction of the gain since the first loss, because a loss near 0 varies widely."""
 
 
 def keep_finished(folder: RunFolder, record: RunRecord | None = None) -> None:
@@ -76,19 +82,19 @@ def _collect(source: Path, target: Path) -> None:
 
 
 def better_than_last(folder: RunFolder, summary: Summary) -> KeptBest | None:
-    """Return the kept best model if the last one is known to be worse."""
+    """Return the kept best model if the last one is known to be clearly worse, or at all after an early stop."""
     kept = KeptBest.find(folder.intermediate_models)
     if kept is None or (best := kept.description).run != summary.run or best.round >= summary.rounds_committed:
         return None
+    lowest, first = best.validation_loss, summary.val_loss_first
     if best.site_losses is not None:
-        last = summary.site_loss
-    elif summary.val_loss_last is None:  # the evaluator was lost
-        return None
-    elif summary.best is not None and summary.best.round == best.round:
-        return kept  # as judged on the same examples, whereas a classifier's last loss covers more
-    else:
-        last = summary.val_loss_last if summary.is_validated else None
-    return kept if last is None or last > best.validation_loss else None
+        last, first = summary.site_loss, None
+    elif not summary.is_validated:
+        return kept if summary.is_val_loss_not_finite else None
+    else:  # a final classifier is validated twice, and first on the same examples as the best
+        last = next(one.value for one in summary.losses if one.tokens == summary.losses[-1].tokens)
+    noise = max(NOISE_FRACTION * abs(lowest), NOISE_GAIN_FRACTION * ((first or lowest) - lowest))
+    return kept if last is None or last - lowest > (0 if summary.early_stop else noise) else None
 
 
 def _read_summary(folder: RunFolder) -> Summary | None:

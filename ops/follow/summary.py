@@ -94,6 +94,10 @@ class Summary(BaseModel):
     """Runs with the same digest have losses that compare. None for private data, or if unknown."""
     best: BestValidation | None = None
     """The lowest validation loss, and the last rollback point before it."""
+    is_best_better: bool = False
+    """Whether `models/best` is clearly better than the last model, and so is the one to use."""
+    is_val_loss_not_finite: bool = False
+    """Whether the last validation gave NaN or infinity."""
     early_stop: EarlyStop | None = None
     """Set if early stopping ended the run."""
     train_loss_last: float | None = None
@@ -194,6 +198,7 @@ def summarise(
         "num_learners_peak": num_learners_peak,
         **({} if record is None else _model_fields(record)),
     }
+    own["is_val_loss_not_finite"] = curve.is_not_finite
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
     own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
     own |= {"val_loss_first": curve.first, "val_loss_last": curve.last, "val_accuracy_last": curve.accuracy}

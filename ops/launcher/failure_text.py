@@ -26,17 +26,16 @@ def host_remedy(child: Child, message: str) -> str:
     return next((remedy for sign, remedy in HOST_REMEDIES.items() if child.host and sign in message), "")
 
 
-def failure_text(child: Child, message: str, log: PurePath, *, saves_models: bool) -> str:
+def failure_text(child: Child, message: str, log: PurePath) -> str:
     """Describe a child that was given up: the cause, the consequence and the remedy.
 
-    `message` is the error that it printed. `saves_models` means that the run has `--save-every` or `--save-best`.
+    `message` is the error that it printed.
     """
     if child.role == "worker":
         consequence = "It stays stopped until the run is resumed, and other workers take over its share."
         remedy = host_remedy(child, message)
     else:
-        consequence = "Training is not affected, but there is no further validation"
-        consequence += ", and --save-every and --save-best write no more models." if saves_models else "."
+        consequence = "Training is not affected, but there is no further validation, and no best or intermediate model."
         remedy = "Fix the error and resume the run, or add --no-evaluator."
         if child.last_code == OutOfMemoryError.exit_code:
             message, remedy = message.replace(OutOfMemoryError.remedy, ""), EVALUATOR_MEMORY_REMEDY

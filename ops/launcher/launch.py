@@ -32,7 +32,7 @@ from isles.ops.launcher.prepare import derived_keys
 from isles.ops.launcher.relays import write_relay_settings
 from isles.ops.launcher.remote_workers import RemoteWorkers
 from isles.ops.launcher.restart_policy import RestartPolicy
-from isles.ops.launcher.run_config import all_times, saving_flag, worker_flags
+from isles.ops.launcher.run_config import all_times, worker_flags
 from isles.ops.launcher.script import WorkerScript, unset_keys
 from isles.ops.launcher.stop_requests import StopRequests
 from isles.ops.launcher.supervisor import ProcessSettings, Signals, Supervisor
@@ -235,7 +235,6 @@ class Launch:
             environment=environment | device_variables(self.config, self.state) | self.config.secret_variables(),
             num_ranks=up.ranks,
             script=self.script,
-            saves_models=bool(saving_flag(self.config)),
             export_flags=self._export_flags,
         )
 

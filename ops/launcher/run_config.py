@@ -159,15 +159,12 @@ def check_local(requested: Config) -> None:
 
 
 def check_saving(config: Config) -> None:
-    """Raise ConfigError if models are to be kept without an evaluator."""
-    if (flag := saving_flag(config)) and not config.section("up", UpSettings).has_evaluator:
-        raise ConfigError(f"{flag} needs the evaluator, which writes the models. Keep it switched on.")
-
-
-def saving_flag(config: Config) -> str:
-    """Return a flag that makes the evaluator keep models, or "" if there is none."""
+    """Raise ConfigError if a flag asks to keep models without an evaluator."""
     settings = config.section("evaluator", EvaluatorSettings)
-    return f"--save-every {settings.save_every}" if settings.save_every else "--save-best" * settings.save_best
+    wants_best = settings.save_best and "evaluator.save_best" in config.stated
+    if (settings.save_every or wants_best) and not config.section("up", UpSettings).has_evaluator:
+        flag = f"--save-every {settings.save_every}" if settings.save_every else "--save-best"
+        raise ConfigError(f"{flag} needs the evaluator, which writes the models. Keep it switched on.")
 
 
 def check_ranks(config: Config, requested: Config) -> None:

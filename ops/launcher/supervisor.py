@@ -121,8 +121,6 @@ class ProcessSettings:
     """Processes of each worker."""
     script: WorkerScript | None = None
     """Runs in place of the built-in worker."""
-    saves_models: bool = False
-    """Whether the evaluator keeps models."""
     export_flags: Sequence[str] = ()
     """Added to the final `isles export`."""
 
@@ -367,7 +365,7 @@ class Supervisor:
                 self._failed.add(name)
                 message = self._folder.last_output(name) if (child.last_code or 0) > 0 else ""
                 log = self._folder.errors(name) if self._processes.script else self._folder.log(name)
-                text = failure_text(child, message, log, saves_models=self._processes.saves_models)
+                text = failure_text(child, message, log)
                 self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
                 self._view.failures.append(text)
                 self._follower.events.send_alerts([Finding("child.abandoned", "warning", text, subjects=(name,))])

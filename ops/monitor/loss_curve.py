@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 from isles.proto.messages import ReportInfo
-from isles.proto.observability.validation import LOSS_NAME, examples_digest_of, examples_of
+from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, examples_digest_of, examples_of
 
 ACCURACY_NAME: Final = "validation_accuracy"
 POINTS_MAX: Final = 512
@@ -32,6 +32,8 @@ class LossCurve:
         """Validation loss of version 0 of every fragment."""
         self.last: float | None = None
         """Loss of the newest parameters. The last report wins if there are several."""
+        self.is_not_finite = False
+        """Whether the last reported loss was NaN or infinite."""
         self.num_examples: int | None = None
         """Examples that `last` covers, if known."""
         self.digest: str | None = None
@@ -56,6 +58,8 @@ class LossCurve:
     def take(self, reports: Iterable[ReportInfo]) -> None:
         """Add new loss and accuracy reports, ignoring other metrics."""
         for report in sorted(reports, key=lambda one: one.seq):
+            if report.name in (LOSS_NAME, NOT_FINITE_NAME):
+                self.is_not_finite = report.name == NOT_FINITE_NAME
             if report.name == LOSS_NAME:
                 self._add(report)
             elif report.name == ACCURACY_NAME:

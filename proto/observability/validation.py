@@ -114,6 +114,6 @@ class LossTrend:
             f"The validation loss is {self.newest:.4g}, far above its best of {self.best:.4g} at "
             f"{self.best_tokens:,.0f} tokens."
         )
-        best = advised("export", "--best") + " gives the one that patience or --save-best keeps."
+        best = advised("export", "--best") + " gives the best one."
         remedy = "If the training loss jumped up or down, go " + go_back + ". If not, the model overfits: " + best
         return Problem("validation.rising", text, remedy)

@@ -288,9 +288,9 @@ class EvaluatorSettings(_ClientSettings):
         default=0, description="keep only this many of the newest --save-every models, besides the best one; 0 = all"
     )
     save_best: Annotated[bool, Flag()] = Field(
-        default=False,
-        description="keep the model with the lowest validation loss in models/best; if unset, on with "
-        "--early-stopping-patience",
+        default=True,
+        description="keep the model with the lowest validation loss in models/best; if given, also validate after "
+        "each epoch or tenth of the budget",
     )
     save_dir: Path = Field(default=Path("models"), description="folder for intermediate models and the best one")
     niceness: Annotated[int, Field(ge=0, le=19)] = Field(

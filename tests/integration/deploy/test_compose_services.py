@@ -56,7 +56,7 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
     assert summary["val_loss_last"] < summary["val_loss_first"]
     assert summary["validation_digest"]
     assert " results/model.safetensors\n" in output
-    assert " results/models/best\n" in output
+    assert (project.folder / "results/models/best/validation.json").exists()
     hint = shlex.split(re.search(r"docker compose exec follower isles (sample .*)", output)[1])
     assert (
         project.run("follower", project.services()["follower"], [*hint, "--num-tokens=3"]).finish().startswith("def ")

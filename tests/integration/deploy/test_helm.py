@@ -91,9 +91,10 @@ def test_the_objects_match_the_strict_schemas_and_services_find_pods(helm, value
         utils.validate(workload, utils.latest_version(), strict=True)
 
 
-def test_an_embedded_store_is_persistent_and_workers_get_gpus(helm):
+def test_the_store_and_the_best_model_are_persistent_and_workers_get_gpus(helm):
     specs = {name: one["spec"] for name, one in of_kind(helm(EMBEDDED), "StatefulSet").items()}
-    assert specs["run-broker"]["volumeClaimTemplates"][0]["metadata"]["name"] == "data"
+    for name in ("run-broker", "run-evaluator"):
+        assert specs[name]["volumeClaimTemplates"][0]["metadata"]["name"] == "data"
     assert specs["run-relay-us"]["template"]["spec"]["nodeSelector"] == {"zone": "a"}
     (worker,) = specs["run-worker-us"]["template"]["spec"]["containers"]
     assert worker["resources"] == {"limits": {"cpu": "4", "nvidia.com/gpu": "1"}, "requests": {"memory": "1Gi"}}

@@ -427,6 +427,10 @@ class PretrainedTask(DataTask):
     def pretrained(self) -> PretrainedTask | None:
         return self
 
+    def exports_adapter(self, model: Any) -> bool:
+        """Return whether `export` writes only a LoRA adapter."""
+        return bool(self._settings.lora_rank) and not self._must_merge(model)
+
     def export(self, model: Any, folder: Path) -> None:
         if self._must_merge(model):  # merging changes the model
             vars(self).pop("_model_digest", None)  # the base is read again, and may have been replaced since

@@ -51,6 +51,8 @@ class SiteJury:
         self._schedule = ValidationSchedule()
         self._sites: tuple[SiteInfo, ...] = ()
         self._reports: dict[str, deque[ReportInfo]] = defaultdict(lambda: deque(maxlen=REPORTS_KEPT))
+        self._is_silent = False
+        """Whether the sites train without reporting a loss. Those that do report send one before they train."""
         self._last_seq = 0
         self._versions: dict[int, int] = {}
         self._progress = 0.0
@@ -75,8 +77,9 @@ class SiteJury:
         for site in status.sites:
             if site.retired:
                 self._reports.pop(site.site, None)
+        self._is_silent = status.totals.rounds_committed > 0 and not self._reports
 
-    def next_mark(self, heads: Mapping[int, int], progress: float, now: float, stretch: int) -> int:
+    def next_mark(self, heads: Mapping[int, int], progress: float, now: float, stretch: int | None) -> int:
         """Return the spacing of a mark at which the newest versions should replace the candidate, or else 0."""
         spacing = self._schedule.see(progress, now, stretch)
         if progress >= 1.0:
@@ -92,7 +95,9 @@ class SiteJury:
 
     @property
     def is_complete(self) -> bool:
-        """Whether a site has validated the candidate, and no live site is still expected to."""
+        """Whether a site has validated the candidate and no live site is still expected to, or else none will."""
+        if self._is_silent or (self._progress >= 1.0 and not any(site.num_live for site in self._sites)):
+            return True
         answered = {site for site, reports in self._reports.items() if any(map(self._answers, reports))}
         is_start = not any(self._versions.values())
         expected = {site.site for site in self._sites if site.num_live and (is_start or site.site in self._reports)}

@@ -35,7 +35,6 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import (
-    DIGEST_DIGITS,
     DIGEST_METRIC,
     EXAMPLES_METRIC,
     LOSS_NAME,
@@ -63,7 +62,6 @@ from isles.workers.learner.tensors.memory import explain_out_of_memory, is_out_o
 from isles.workers.trainer.tasks.adapter import as_task
 from isles.workers.trainer.tasks.base import Task
 from isles.workers.trainer.tasks.discovery import import_libraries
-from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.best_at_sites import SiteJury
 from isles.workers.trainer.training.device_memory import release_cache
 from isles.workers.trainer.training.evaluator_model import (
@@ -283,14 +281,9 @@ class Evaluator:
             self._finished_round = self._record.round_of(self._heads)
 
     @property
-    def _keeps_best(self) -> bool:
-        settings = self._settings
-        return settings.save_best if "save_best" in settings.model_fields_set else self._state.patience > 0
-
-    @property
     def _seeks_best(self) -> bool:
-        """Whether every stretch of training needs a validation."""
-        return self._keeps_best or self._state.patience > 0
+        """Whether the user has asked for the best model, so that every stretch of training needs a validation."""
+        return (self._settings.save_best and "save_best" in self._settings.model_fields_set) or self._state.patience > 0
 
     @property
     def _newest_stretch(self) -> int:
@@ -303,7 +296,8 @@ class Evaluator:
     def _follow_patience(self, state: RunState | None) -> None:
         """Take the broker's patience, which a restart of the broker may change."""
         self._state = state or self._state
-        if not (self._keeps_best and PRIVATE_SITES in self._record.features):
+        self._kept.is_best_wanted = self._seeks_best
+        if not (self._settings.save_best and PRIVATE_SITES in self._record.features):
             self._jury = None
         elif self._jury is None:
             self._jury = SiteJury(self._record)
@@ -311,7 +305,7 @@ class Evaluator:
     def _follow_sites(self, jury: SiteJury, progress: float) -> bool:
         """Hold the model of each mark until the sites have validated it. Return whether it must stay loaded."""
         now, jury.record = self._clock.now(), self._record
-        spacing = jury.next_mark(self._heads, progress, now, self._newest_stretch)
+        spacing = jury.next_mark(self._heads, progress, now, self._newest_stretch if self._seeks_best else None)
         self._hear_sites(jury, is_last_chance=bool(spacing) or self._kept.is_due(self._tokens_merged))
         if spacing:
             self._load(self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop).update(self._parameters))
@@ -339,8 +333,7 @@ class Evaluator:
         if status.best is not None and PRIVATE_SITES not in record.features:  # a long run has further pages
             self._trend.add(status.best.loss, status.best.tokens)
         self._kept.sort(record)
-        if earlier:
-            self._kept.recall_best()
+        self._kept.recall_best(has_validated=bool(earlier))
         if not any(_is_first(report) for report in earlier):
             self._evaluate(self._fetcher(timeout_seconds, should_stop).first(self._parameters), self._clock.now())
             if self._jury is not None:
@@ -354,7 +347,7 @@ class Evaluator:
     def _see_heads(self, timeout_seconds: float, should_stop: Callable[[], bool] = lambda: False) -> float:
         """Record the newest versions and return the run's merged progress."""
         saved = tuple(self._kept.unannounced[:SAVED_MODELS_MAX])
-        request = AskHeads(saved=saved, finished_round=self._finished_round, keeps_best=self._keeps_best)
+        request = AskHeads(saved=saved, finished_round=self._finished_round, keeps_best=self._seeks_best)
         reply = ask(
             self._connection, request, Heads, timeout_seconds, address=self._settings.address, should_stop=should_stop
         )
@@ -429,7 +422,7 @@ class Evaluator:
         loaded_at = self._clock.now()
         metrics = self._validate()
         self._retry_at = -math.inf
-        if self._keeps_best:
+        if self._settings.save_best:
             self._kept.keep_if_best(parameters, metrics.get("loss", math.nan))
         release_cache(self._device)
         self._note_stretch(parameters, self._clock.now() - begun_at)
@@ -469,9 +462,8 @@ class Evaluator:
             **coverage,
         )
         self._trend.add(loss if math.isfinite(loss) else None, parameters.tokens)
-        built_in = self._task.micro_batching if kind_of(self._record.task).is_built_in else None  # others define a loss
-        if built_in is not None and built_in.validation_digest and not self._record.has_private_data:
-            coverage[DIGEST_METRIC] = float(int(built_in.validation_digest[:DIGEST_DIGITS], 16))
+        if digest := self._kept.validation_digest:
+            coverage[DIGEST_METRIC] = float(int(digest, 16))
         values = {f"validation_{name}": value for name, value in metrics.items()} | {LOSS_NAME: loss}
         self._unreported = [
             Report(name=name, value=value, versions=parameters.versions, tokens=parameters.tokens, metrics=coverage)

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+import torch
 from torch import nn
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import SavedModel
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.site_mean import is_better, mean_loss
-from isles.proto.observability.validation import EVALUATOR
+from isles.proto.observability.validation import DIGEST_DIGITS, EVALUATOR
 from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.global_parameters import GlobalParameters
 from isles.workers.learner.settings import EvaluatorSettings
 from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.best_at_sites import Verdict
 from isles.workers.trainer.training.saved_models import (
     BEST_FOLDER,
@@ -28,7 +32,13 @@ from isles.workers.trainer.training.saved_models import (
     read_best,
     sort_folder,
 )
-from isles.workers.trainer.training.saving import save_folder
+from isles.workers.trainer.training.saving import check_space, save_folder
+
+FOLDER_BYTES_MAX: Final = 1 << 30
+"""Unless the best model is asked for, only the trained tensors of a larger one are kept. That halves the writing, and
+avoids a second copy of the base in memory."""
+SPARE_COPIES: Final = 3
+"""Nor may it take the room for this many copies of those tensors, which the run's result needs."""
 
 
 class KeptModels:
@@ -42,6 +52,8 @@ class KeptModels:
         self._model = model
         self._settings = settings
         self._logger = logger
+        self.is_best_wanted = False
+        """Whether the user has asked for the best model, whatever it costs."""
         self.tokens_saved = 0
         """The merged tokens of the last intermediate model."""
         self.unannounced: list[SavedModel] = []
@@ -50,6 +62,13 @@ class KeptModels:
         """Site or `EVALUATOR` -> its loss for the best model."""
         self._last_loss = math.inf
         """The evaluator's newest loss."""
+
+    @property
+    def validation_digest(self) -> str | None:
+        """Identifies the validation examples. None if they are private, or a custom task defines the loss."""
+        is_known = kind_of(self._record.task).is_built_in and not self._record.has_private_data
+        built_in = self._task.micro_batching if is_known else None
+        return built_in.validation_digest[:DIGEST_DIGITS] if built_in and built_in.validation_digest else None
 
     def is_due(self, tokens: float) -> bool:
         """Whether an intermediate model is due at this many merged tokens."""
@@ -124,6 +143,7 @@ class KeptModels:
     def _write_best(self, parameters: GlobalParameters, loss: float, **sites: Any) -> bool:
         tokens, number = int(parameters.tokens), self._record.round_of(parameters.versions)
         best = BestModel(run=self._record.run, validation_loss=loss, tokens=tokens, round=number, **sites)
+        best.validation_digest = self.validation_digest
         if is_written := self._write(parameters, self._settings.save_dir / BEST_FOLDER, best):
             self._adopt(best)
         return is_written
@@ -136,22 +156,41 @@ class KeptModels:
         for text in sort_folder(self._settings.save_dir, record):
             self._logger.info("model.renamed", text=text)
 
-    def recall_best(self) -> None:
-        """Adopt the best model that was kept of this run."""
+    def recall_best(self, *, has_validated: bool) -> None:
+        """Adopt the best model that was kept of this run. Set aside that of another run, or of other examples."""
         self._best_losses = {}
-        best = read_best(self._settings.save_dir / BEST_FOLDER)
-        if best is not None and best.run == self._record.run:
+        if (best := read_best(folder := self._settings.save_dir / BEST_FOLDER)) is None:
+            return
+        if has_validated and best.run == self._record.run and best.validation_digest in (None, self.validation_digest):
             self._adopt(best)
+        elif best.round and self._settings.save_best:
+            names = (folder.with_name(f"earlier-best-{number}") for number in itertools.count(1))
+            with suppress(OSError):  # saving will fail too, and report the cause
+                aside = folder.rename(next(path for path in names if not path.exists()))
+                text = f"Renamed {folder} to {aside.name}, because it is of another run or other validation examples."
+                self._logger.warning("model.renamed", text=text)
+
+    def _has_cheap_folder(self, parameters: GlobalParameters) -> bool:
+        """Whether the task's own folder is small, and needs none of the user's code, which may change the model."""
+        if not kind_of(self._record.task).is_built_in or (task := self._task.pretrained) is None:
+            return False
+        num_bytes = sum(spec.num_values for spec in parameters.manifest.tensors) * torch.float32.itemsize
+        return num_bytes <= FOLDER_BYTES_MAX or task.exports_adapter(self._model)
 
     def _write(self, parameters: GlobalParameters, folder: Path, best: BestModel | None = None) -> bool:
+        is_unasked = best is not None and not self.is_best_wanted
         try:
-            save_folder(self._task, self._model, parameters, folder, best)
+            if is_unasked:
+                check_space(parameters, folder, num_copies=1 + SPARE_COPIES)
+            is_bare = is_unasked and not self._has_cheap_folder(parameters)
+            save_folder(self._task, self._model, parameters, folder, best, is_bare=is_bare)
         except UsageError as error:
             self._logger.warning("model.unsaved", text=str(error))
             return False
         self._logger.info("model.saved", path=str(folder), tokens=int(parameters.tokens))
-        saved_round = self._record.round_of(parameters.versions)
-        self.unannounced.append(
-            SavedModel(path=str(folder.absolute()), tokens=int(parameters.tokens), round=saved_round)
-        )
+        if not is_unasked:  # an event command may upload every model that is announced
+            number = self._record.round_of(parameters.versions)
+            self.unannounced.append(
+                SavedModel(path=str(folder.absolute()), tokens=int(parameters.tokens), round=number)
+            )
         return True

@@ -52,7 +52,7 @@ def save_tensors(parameters: GlobalParameters, output: Path) -> None:
     """Write the trained tensors under the model's own names, atomically. Raises UsageError if that fails."""
     try:
         output.parent.mkdir(parents=True, exist_ok=True)
-        _check_space(parameters, output)
+        check_space(parameters, output)
         with staged_file(output) as partial:
             _write_files(parameters, {partial: exported_specs(parameters.manifest)})
     except OSError as error:
@@ -64,7 +64,7 @@ def save_shards(parameters: GlobalParameters, output: Path, shard_bytes: int = S
     specs = exported_specs(parameters.manifest)
     shards = split_into_shards(specs, shard_bytes)
     with _replacing_folder(parameters, output) as partial:
-        _check_space(parameters, output)
+        check_space(parameters, output)
         _write_files(parameters, {partial / file: shard for file, shard in shards.items()})
         if len(shards) > 1:
             index = {
@@ -75,27 +75,35 @@ def save_shards(parameters: GlobalParameters, output: Path, shard_bytes: int = S
 
 
 def save_folder(
-    task: BaseTask, model: nn.Module, parameters: GlobalParameters, output: Path, best: BestModel | None = None
+    task: BaseTask,
+    model: nn.Module,
+    parameters: GlobalParameters,
+    output: Path,
+    best: BestModel | None = None,
+    *,
+    is_bare: bool = False,
 ) -> None:
     """Write `model`, which holds `parameters`, with the task's `export` or else as one file. Raises UsageError.
 
     The `best` model also gets what `isles export --best` needs, so that it works without the run's store.
+    `is_bare` asks for the one file in any case.
     """
+    has_folder = task.exports_folder and not is_bare
     with _replacing_folder(parameters, output, task.pretrained if task.exports_folder else None) as partial:
-        if task.exports_folder:
+        if has_folder:
             task.export(model, partial)
         else:
-            _check_space(parameters, partial)
+            check_space(parameters, partial)
             _write_files(parameters, {partial / MODEL_FILE: exported_specs(parameters.manifest)})
-        if task.pretrained is not None:
+        if task.pretrained is not None and not is_bare:
             _write_card(parameters, partial, ())
         if best is None:
             return
         (partial / BEST_FILE).write_text(best.model_dump_json(indent=2, exclude_none=True) + "\n", encoding="utf-8")
         (trained := partial / TRAINED_FOLDER).mkdir(exist_ok=True)
         write_record_file(parameters.record, trained)
-        if task.exports_folder:
-            _check_space(parameters, partial)
+        if has_folder:
+            check_space(parameters, partial)
             _write_files(parameters, {trained / MODEL_FILE: exported_specs(parameters.manifest)})
 
 
@@ -117,7 +125,7 @@ def save_pretrained(
     """
     task.saved_dtype(merge=merge, dtype=dtype)  # refuses a wrong dtype before the slow work
     with _replacing_folder(parameters, output, task) as partial, tempfile.TemporaryDirectory(dir=partial) as scratch:
-        _check_space(parameters, output, num_copies=1 if file else 2)
+        check_space(parameters, output, num_copies=1 if file else 2)
         manifest = parameters.manifest
         is_whole = exported_specs(manifest).keys() == manifest.names  # otherwise the base model supplies the rest
         model = task.build_skeleton() if is_whole else task.build_for_export(parameters.record.seed)
@@ -171,7 +179,8 @@ def _write_files(parameters: GlobalParameters, layout: Mapping[Path, Specs]) -> 
         file.finish(metadata())
 
 
-def _check_space(parameters: GlobalParameters, output: Path, num_copies: int = 1) -> None:
+def check_space(parameters: GlobalParameters, output: Path, num_copies: int = 1) -> None:
+    """Raise UsageError unless the disk has room for this many copies of the trained tensors."""
     needed = num_copies * sum(map(num_bytes, exported_specs(parameters.manifest).values()))
     if needed > (free := free_disk_bytes(output)):
         raise UsageError(

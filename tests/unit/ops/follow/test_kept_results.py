@@ -15,7 +15,7 @@ from isles.ops.follow.result_folder import ResultFolder
 from isles.ops.follow.summary import Loss, Summary
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.view import SiteMean
-from isles.proto.messages import BestValidation, EarlyStop
+from isles.proto.messages import EarlyStop
 from isles.proto.run.record import Budget
 from isles.proto.runtime.staging import staged_folder
 
@@ -58,9 +58,14 @@ def printed(folder, capsys):
     [
         ({}, ended(early_stop=EarlyStop(patience=2, progress=0.5)), True),
         ({}, ended(1.0), False),  # the run went on without keeping its best
-        ({}, ended(1.0, tokens_merged=5), True),  # the last loss was not finite
-        ({}, ended(1.0, best=BestValidation(loss=2, round=4, tokens=0, versions={})), True),  # on other examples
-        ({}, ended(None), False),
+        ({}, ended(), True),
+        ({}, ended(2.03), False),  # within the noise
+        ({}, ended(2.1, val_loss_first=20), False),
+        ({}, ended(2.03, early_stop=EarlyStop(patience=2, progress=0.5)), True),
+        ({}, ended(1.0, tokens_merged=5, is_val_loss_not_finite=True), True),
+        ({}, ended(tokens_merged=5), False),  # resumed without an evaluator
+        ({}, ended(1.0, losses=(Loss(tokens=0, value=3), Loss(tokens=0, value=1))), True),  # then on all examples
+        ({}, ended(None, tokens_merged=5), False),
         ({"round": 9}, ended(), False),
         ({"run": "other"}, ended(), False),
         ({"site_losses": {"us": 2}}, ended(1.0, site_mean=SiteMean({"loss": 3.0}, "us")), True),
@@ -73,6 +78,15 @@ def test_the_commands_use_the_best_model_only_if_the_last_is_worse(folder, print
     assert text.count(" --best ") == 2 * leads
     assert ("best loss 2.000 at 40 tokens" in text.partition("validation loss")[0]) == leads
     assert "rollback" not in text
+    assert ("train longer" in text) == (not leads or summary.early_stop is not None)
+
+
+def test_a_best_model_without_a_folder_gets_an_export_command(folder, printed):
+    (folder.model_dir / "adapter_config.json").unlink()
+    save_best(folder.intermediate_models)
+    assert f"export --run-dir {folder.path} --best --output" in printed(ended())
+    write(folder.intermediate_models / "best/trained/model.safetensors")
+    assert " export " not in printed(ended())
 
 
 def test_a_releases_best_model_is_named_but_refused_by_the_commands(folder, printed, capsys):

@@ -9,12 +9,11 @@ from isles.ops.processes.child import Child
 from isles.proto.errors import OutOfMemoryError
 
 
-@pytest.mark.parametrize("saves_models", [False, True])
 @pytest.mark.parametrize("role", ["evaluator", "worker"])
-def test_each_role_gets_its_own_memory_remedy(role, saves_models):
+def test_each_role_gets_its_own_memory_remedy(role):
     child = Child("one", role, failure="one ran out of memory", last_code=10)
     message = f"Killed by the kernel for lack of memory. {OutOfMemoryError.remedy}"
-    text = failure_text(child, message, Path("logs/one.jsonl"), saves_models=saves_models)
+    text = failure_text(child, message, Path("logs/one.jsonl"))
     assert text.startswith("one ran out of memory: Killed by the kernel for lack of memory. ")
     assert ("--batch-size" in text, "evaluator.offload" in text) == (role == "worker", role == "evaluator")
-    assert ("--save-every" in text) == (saves_models and role == "evaluator")
+    assert ("no best or intermediate model" in text) == (role == "evaluator")

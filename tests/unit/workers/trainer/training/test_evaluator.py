@@ -29,6 +29,12 @@ from isles.workers.trainer.training.evaluator import Evaluator
 from isles.workers.trainer.training.evaluator_model import RETRY_SECONDS
 
 
+@pytest.fixture(autouse=True)
+def own_folder(tmp_path, monkeypatch):
+    """By default, the best model is written below the current folder."""
+    monkeypatch.chdir(tmp_path)
+
+
 class SumTask:
     """The validation loss of a model is the sum of its parameters."""
 
@@ -308,7 +314,7 @@ def test_the_best_model_is_kept_through_a_restart(broker, tmp_path):
         total = SumTask().validation_loss(model)
         return json.loads((tmp_path / "best" / "validation.json").read_text())["validation_loss"], total
 
-    options = {"save_best": True, "save_dir": tmp_path}
+    options = {"save_dir": tmp_path}
     sums = evaluate_script(broker, 3.0, 1.0, math.nan, 2.0, **options)
     assert len(set(sums)) == 4
     assert kept() == (1.0, pytest.approx(sums[1]))
@@ -319,6 +325,7 @@ def test_the_best_model_is_kept_through_a_restart(broker, tmp_path):
     broker.reports.clear()  # a new run of the same name
     first = evaluate_script(broker, 4.0, 5.0, **options)
     assert kept() == (4.0, pytest.approx(first[0]))
+    assert json.loads((tmp_path / "earlier-best-1/validation.json").read_text())["validation_loss"] == 0.5
 
 
 class SlowTask(SumTask):
@@ -347,7 +354,8 @@ def train_under(broker, evaluator, cycles_per_poll=1):
 @pytest.mark.parametrize(
     ("patience", "settings", "epoch", "every", "is_kept"),
     [
-        (0, {}, 0, 1000, False),
+        (0, {}, 0, 1000, True),
+        (0, {"save_best": False}, 0, 1000, False),
         (3, {}, 0, 100, True),
         (3, {}, 50, 50, True),
         (0, {"save_best": True}, 5000, 100, True),
