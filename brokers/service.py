@@ -37,13 +37,14 @@ from isles.brokers.store.index import DamagedEntryError
 from isles.brokers.store.io_pool import Disk, DiskThreads
 from isles.brokers.store.store import Store
 from isles.brokers.store_watch import StoreWatch
-from isles.proto.auth.key_files import read_allow_list, read_broker_key
+from isles.proto.auth.key_files import KEY_FILES, read_allow_list, read_broker_key
 from isles.proto.auth.proofs import Verifier, is_available
 from isles.proto.config.timeouts import check_times, times_of
 from isles.proto.messages import Error, ErrorCode, pack
 from isles.proto.observability.logs import Logger, SilentLogger, identify
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.clock import Clock, SystemClock
+from isles.proto.runtime.private_folders import ignore_in_git
 from isles.proto.transport.interface import BrokerTransport
 
 if TYPE_CHECKING:
@@ -287,6 +288,7 @@ class _Server:
         if settings.keys is not None:
             read_allow_list(settings.keys)  # fail before a store is created
             self._key = read_broker_key(settings.keys)
+            ignore_in_git(settings.keys, KEY_FILES)  # an earlier release may have made the folder
 
     def serve_embedded(self) -> None:
         settings = self._settings
