@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-DATA_VERSION: Final = 10
+DATA_VERSION: Final = 11
 """The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
 MODEL_VERSION: Final = 3
 """The same for a change to the model's class, adapters or arithmetic."""
@@ -84,6 +84,14 @@ class DataRules:
     """An assistant's greeting is no question, and nor is a prompt with which many conversations begin."""
     keeps_prompt_tokens = _Since(10)
     """Every completion and reply follows the tokens that its prompt has alone, whatever the prompt ends with."""
+    trains_json_values = _Since(11)
+    """A table's dates are ISO text, and the arguments of a tool call are a JSON object."""
+    refuses_doubtful_labels = _Since(11)
+    """A column `label` that may hold two classes, and not ratings, needs `--label-column`."""
+    excludes_validation_rows = _Since(11)
+    """Rows and documents of supplied validation data are left out of training."""
+    fits_context = _Since(11)
+    """Without `--context`, the context of a pretrained model grows until the rows fit."""
 
 
 @dataclass(frozen=True)

@@ -38,6 +38,7 @@ from isles.workers.trainer.data.records.messages import (
     MESSAGES_MAX,
     Message,
     is_trained,
+    to_arguments,
     to_content,
     to_message,
     to_tools,
@@ -63,6 +64,7 @@ from isles.workers.trainer.data.records.values import (
     is_empty,
     parsed_cell,
     take,
+    with_json_values,
 )
 from isles.workers.trainer.data.settings import DataSettings
 
@@ -123,7 +125,7 @@ class Layouts:
         self.settings = settings
         self._notes = notes or Notes()
         self._nested = NestedColumns(settings)
-        self._labels = AnswerLabels(settings.label_column)
+        self._labels = AnswerLabels(settings, (*ANSWERS, *CHATS))
         pair = [settings.prompt_column, settings.completion_column]
         layout: str = settings.layout
         if layout == "auto" and (settings.text_column or any(pair)):
@@ -217,6 +219,7 @@ class Layouts:
             record = {self._columns.get(self._layout, COLUMNS["messages"])[0][0]: record}
         if not isinstance(record, dict):
             raise UsageError(f"{place}: expected a JSON object but found {shown(record)}. Fix or remove the record.")
+        record = with_json_values(record) if self._rules.trains_json_values else record
         record, report = self._nested.complete(record), Report(self._notes, place)
         row = {column_key(name): value for name, value in record.items() if value not in (None, "")}
         replaced = {name: value for name, value in record.items() if row.get(column_key(name)) is not value}
@@ -393,6 +396,9 @@ class Layouts:
         if self._rules.standardises_chats:
             turns, tools = standard_messages(turns, report), standard_tools(tools)
         messages = [to_message(as_object(turn, "message"), report) for turn in turns]
+        for message in messages if self._rules.trains_json_values else ():
+            for call in message.get("tool_calls", ()):
+                call["function"]["arguments"] = to_arguments(call["function"]["arguments"])
         if not any(map(is_trained, messages)):
             raise RecordError(_why_no_reply(messages, row))
         if "system" in row and messages[0]["role"] != "system":

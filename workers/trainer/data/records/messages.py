@@ -3,11 +3,21 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import Any, Final
 
 from isles.workers.trainer.data.notes import RecordError
 from isles.workers.trainer.data.records.fields import Report
-from isles.workers.trainer.data.records.values import as_list, as_object, as_text, column_key, parsed, take
+from isles.workers.trainer.data.records.values import (
+    as_list,
+    as_object,
+    as_text,
+    column_key,
+    is_empty,
+    parsed,
+    parsed_cell,
+    take,
+)
 
 ROLES: Final = {
     alias: role
@@ -80,6 +90,18 @@ def to_tools(value: Any) -> list[dict[str, Any]]:
     """Convert a list of tool definitions, each with or without its `function` wrapper."""
     tools = [as_object(tool, "tool") for tool in as_list(value, "tools")]
     return [{"type": "function", "function": as_object(tool.get("function", tool), "tool")} for tool in tools]
+
+
+def to_arguments(value: Any) -> dict[str, Any]:
+    """Return a call's arguments as an object of JSON values, however often they were encoded as text."""
+    while (decoded := parsed(parsed_cell(value))) is not value:
+        value = decoded
+    if is_empty(value):
+        return {}
+    with suppress(TypeError, ValueError, RecursionError):
+        if isinstance(value, dict) and json.dumps(value, allow_nan=False):
+            return value
+    raise RecordError("the arguments of a tool call are not a JSON object")
 
 
 def _tool_call(value: Any, report: Report) -> dict[str, Any]:

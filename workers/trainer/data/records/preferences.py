@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any, Final
@@ -10,13 +11,27 @@ from typing import Any, Final
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.notes import RecordError
 from isles.workers.trainer.data.records.dialects import is_chat, role_of
-from isles.workers.trainer.data.records.values import as_flag, as_object, as_text, column_key, common_prefix, take
+from isles.workers.trainer.data.records.values import (
+    FALSE,
+    TRUE,
+    as_flag,
+    as_object,
+    as_text,
+    column_key,
+    common_prefix,
+    parsed_cell,
+    take,
+)
+from isles.workers.trainer.data.settings import DataSettings
 
 CHOSEN: Final = ("chosen", "chosen_response", "response_chosen", "preferred_output")
 REJECTED: Final = ("rejected", "rejected_response", "response_rejected", "non_preferred_output")
 LABELS: Final = ("label", "kto_tag", "chosen", "weight")
 NO_LABELS: Final = "none"
 """The value of --label-column that turns the labels off."""
+
+CLASS_ROWS_MIN: Final = 5
+"""Fewer ratings may all be of one answer by chance."""
 
 MISSING: Final = frozenset({"", "none", "null", "nan", "na", "n/a", "#n/a", "-", "?"})
 """Ways to write that a row has no label."""
@@ -99,25 +114,35 @@ def _has_class(record: Any, name: str) -> bool:
     )
 
 
-class AnswerLabels:
-    """Finds the records whose answer is labelled as bad, as in the unpaired preference data of KTO."""
+def _is_boolean(value: Any) -> bool:
+    return str(value).strip().lower() in TRUE + FALSE
 
-    def __init__(self, label_column: str) -> None:
-        self._given = column_key(label_column)
+
+class AnswerLabels:
+    """Finds the records whose answer is labelled as bad, as in the unpaired preference data of KTO.
+
+    `answers` are the columns that may hold the answer, unless the settings name one.
+    """
+
+    def __init__(self, settings: DataSettings, answers: Sequence[str]) -> None:
+        self._settings, self._given = settings, column_key(settings.label_column)
+        self._answers = [*filter(None, map(column_key, (settings.completion_column, settings.text_column))), *answers]
         self._names = () if self._given == NO_LABELS else (self._given,) if self._given else LABELS
         self._records: Callable[[], Iterable[Any]] = tuple
         self._is_binary: dict[str, bool] = {}
+        self._is_rating = False
 
     def start_file(self, records: Callable[[], Iterable[Any]]) -> None:
         """Begin another file. `records` reads it again from the start."""
-        self._records, self._is_binary = records, {}
+        self._records, self._is_binary, self._is_rating = records, {}, False
 
     def check(self, row: dict[str, Any], columns: Iterable[str], place: str) -> bool:
         """Remove the label from a row, and return whether it rates an answer. Classes and scores stay in the row.
 
         Raises:
             RecordError: If the answer is labelled as bad.
-            UsageError: If the column that --label-column names is missing, or holds something else.
+            UsageError: If the column that --label-column names is missing or holds something else, or if a column
+                that it does not name may hold two classes.
         """
         if self._given in self._names and as_flag(row.get(self._given)) is None:
             if self._given in row or self._given not in map(column_key, columns):
@@ -130,6 +155,8 @@ class AnswerLabels:
         is_rated = False
         for name in self._names:
             if name in row and (flag := as_flag(row[name])) is not None and self._is_label(name, row[name]):
+                if name == "label" and (not flag or self._settings.streaming):  # a sample may lack the other value
+                    self._check_rating(row[name], place)
                 del row[name]
                 if not flag:
                     raise RecordError(
@@ -151,3 +178,27 @@ class AnswerLabels:
         if name not in self._is_binary:
             self._is_binary[name] = not any(_has_class(record, name) for record in self._records())
         return self._is_binary[name]
+
+    def _check_rating(self, value: Any, place: str) -> None:
+        """Raise UsageError unless `label` is known to rate the answers. As a rating, it would drop one class."""
+        if self._given or self._is_rating or not self._settings.data_rules.refuses_doubtful_labels:
+            return
+        if not _is_boolean(value) or self._decides_answer():
+            raise UsageError(
+                f"{place}: the column 'label' holds {value!r}, which may be a class or a rating of the answer. Pass "
+                f"--label-column {NO_LABELS} to train on all rows, or --label-column label to skip the bad answers."
+            )
+        self._is_rating = True
+
+    def _decides_answer(self) -> bool:
+        """Return whether true and false each come with a single answer, as classes do."""
+        seen = {True: Counter[str](), False: Counter[str]()}
+        for record in self._records():
+            row = {column_key(name): value for name, value in record.items()} if isinstance(record, dict) else {}
+            if _is_boolean(row.get("label")):
+                answer: Any = parsed_cell(next((row[name] for name in self._answers if name in row), None))
+                answers = seen[bool(as_flag(row["label"]))]
+                answers[str(answer[-1] if is_chat(answer) else answer)] += 1
+                if len(answers) > 1:
+                    return False
+        return min(answers.total() for answers in seen.values()) >= CLASS_ROWS_MIN

@@ -6,24 +6,29 @@ import ast
 import json
 import re
 import warnings
-from datetime import date, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.notes import RecordError
 
+TRUE: Final = ("true", "wahr", "vrai", "verdadero")
+FALSE: Final = ("false", "falsch", "faux", "falso")
+"""Both include the words that Excel writes for a Boolean in other languages."""
 FLAG_WORDS: Final = {
-    **dict.fromkeys(("true", "yes", "y", "good", "desirable", "chosen", "wahr", "vrai", "verdadero"), True),
-    **dict.fromkeys(("false", "no", "n", "bad", "undesirable", "rejected", "falsch", "faux", "falso"), False),
+    **dict.fromkeys((*TRUE, "yes", "y", "good", "desirable", "chosen"), True),
+    **dict.fromkeys((*FALSE, "no", "n", "bad", "undesirable", "rejected"), False),
 }
-"""Includes the words that Excel writes for a Boolean in other languages."""
 
 TITLE_ROWS_MAX: Final = 50
 """Rows of a CSV file or sheet that are searched for its header."""
 
 LITERAL_CHARS_MAX: Final = 2_000_000
 """Longest cell that is read in Python's notation. Its syntax tree takes up to 500 bytes per character."""
+
+ARROW_DEPTH_MAX: Final = 64
+"""Arrow reads no deeper nesting, whereas that of JSON could exceed Python's stack."""
 
 _NUMPY_NOTATION: Final = re.compile(
     r"""(?P<item>'(?:[^'\\\n]|\\.)*+'|"(?:[^"\\\n]|\\.)*+"|[}\]])(?P<gap>\s+(?=['"{]))?|\barray(?=\()|,\s*dtype=\w+"""
@@ -71,6 +76,21 @@ def as_json(value: Any) -> str:
         return str(item) if isinstance(item, date | time | Decimal) else as_text(item)
 
     return json.dumps(value, ensure_ascii=False, default=scalar)
+
+
+def with_json_values(value: Any, depth: int = 0) -> Any:
+    """Replace the types that only Arrow has in a record. A decimal number that fills a column keeps its digits."""
+    if isinstance(value, datetime) and value.tzinfo is None and value.time() == time():
+        value = value.date()  # pyarrow and pandas make a timestamp of a date
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, Decimal):
+        return str(value) if depth <= 1 else json.loads(str(value))
+    if not isinstance(value, dict | list) or not value or depth > ARROW_DEPTH_MAX:
+        return value
+    if isinstance(value, dict) or isinstance(value[0], tuple):  # a map is a list of pairs
+        return {key: with_json_values(item, depth + 1) for key, item in dict(value).items()}
+    return value if isinstance(value[0], int | float) else [with_json_values(item, depth + 1) for item in value]
 
 
 def as_flag(value: Any) -> bool | None:

@@ -127,8 +127,9 @@ def test_flags_select_the_columns_of_a_pair():
 def test_answers_labelled_as_bad_are_not_trained(column, good, bad, write, load):
     rows = [("prompt", "completion", column), ("Q", "bad", bad), ("Q", "good", good)]
     chats = [{"messages": [user("Q"), reply(answer)], column: label} for _, answer, label in rows[1:]]
+    may_be_class = column == "label" and str(good) not in ("True", "TRUE", "WAHR")
     for name in (write("a.csv", as_csv(*rows)), write("a.jsonl", chats)):
-        data = load(name)
+        data = load(name, label_column=column if may_be_class else "")
         assert (answers(data), data.counts["num_skipped_rows"]) == (["good"], 1)
         assert "TRL's KTOTrainer with IslesCallback" in data.warnings[0]
 
@@ -140,7 +141,7 @@ def test_a_column_of_classes_is_named_and_skips_nothing(write, load):
 
 
 def test_a_missing_label_does_not_turn_the_others_off(write, load):
-    assert answers(load(write("a.csv", "question,answer,label\nQ,a,0\nQ,b,1\nQ,c,N/A\nQ,d,\n"))) == ["b", "c", "d"]
+    assert answers(load(write("a.csv", "question,answer,kto_tag\nQ,a,0\nQ,b,1\nQ,c,N/A\nQ,d,\n"))) == ["b", "c", "d"]
 
 
 def test_the_label_column_can_be_named_or_turned_off(write, load):
