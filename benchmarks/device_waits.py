@@ -47,7 +47,8 @@ def make_task(kind: str, folder: Path) -> Any:
     byte_tokenizer().save_pretrained(model)
     pairs = ({"prompt": f"{number}:", "completion": "ab" * lengths.randint(2, 20)} for number in range(NUM_EXAMPLES))
     data.write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
-    files = {"model": str(model), "data": str(data), "eval_data": str(data)}
+    (held_out := folder / "held-out.jsonl").write_text(data.read_text().replace(':", ', '=", '))
+    files = {"model": str(model), "data": str(data), "eval_data": str(held_out)}
     return load_task("hf", files | {"lora_rank": 8, "batch_size": BATCH_SIZE, "learning_rate": 0.01})
 
 

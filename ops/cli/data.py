@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -83,6 +84,7 @@ def build(name: str) -> click.Command:
 def _load(
     settings: DataSettings, model: str | None, revision: str, trust_remote_code: bool, context: int | None
 ) -> PreparedData:
+    from isles.workers.trainer.data.context import load_fitted
     from isles.workers.trainer.data.dataset import holds_images, load_images, load_labelled_text, load_text
 
     if not model:
@@ -96,7 +98,8 @@ def _load(
     from isles.workers.trainer.tasks.model_kinds import choose_kind
 
     source = open_model(model, revision, trust_remote_code)
-    return choose_kind(source, settings.layout).task.read_data(settings, source, context)
+    task = choose_kind(source, settings.layout).task
+    return load_fitted(partial(task.read_data, settings, source), task.choose_context(settings, source, context))
 
 
 def _as_json(data: PreparedData, examples: int, *, is_sample: bool) -> str:

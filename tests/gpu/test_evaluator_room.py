@@ -17,7 +17,8 @@ from isles.workers.trainer.training.step import InnerStep
 
 @pytest.fixture
 def task_of(tiny_model, chat_file):
-    files = {"model": str(tiny_model(dtype=torch.bfloat16)), "data": str(chat_file()), "eval_data": str(chat_file())}
+    data, held_out = chat_file(range(40, 80)), chat_file(name="held-out.jsonl")
+    files = {"model": str(tiny_model(dtype=torch.bfloat16)), "data": str(data), "eval_data": str(held_out)}
     return lambda **settings: load_task("hf", files | {"lora_rank": 4} | settings)
 
 

@@ -110,8 +110,8 @@ def test_an_image_classifier_survives_kills_and_reports_its_accuracy(
     from PIL import Image
     from transformers import AutoImageProcessor, AutoModelForImageClassification
 
-    held_out = image_folder("held-out", count=3)
-    flags = (f"--model={tiny_model('vit')}", f"--data={image_folder()}", f"--eval-data={held_out}", "--lr=0.003")
+    held_out, data = image_folder("held-out", count=3), image_folder(count=19)  # the first three are left out
+    flags = (f"--model={tiny_model('vit')}", f"--data={data}", f"--eval-data={held_out}", "--lr=0.003")
     summary = train_through_kills(small_run, *flags, "--epochs=8", "--step-seconds=0.2")
     assert summary["val_accuracy_last"] == 1.0
     model = AutoModelForImageClassification.from_pretrained(small_run.run_dir / "model")
@@ -175,8 +175,8 @@ def test_a_hub_model_is_pinned_to_a_commit(chat_file):
     from isles.workers.trainer.tasks.discovery import load_task
     from isles.workers.trainer.training.run_task import shared_task_settings
 
-    name, data = "HuggingFaceTB/SmolLM2-135M-Instruct", chat_file(range(3))
-    task = load_task("hf", {"model": name, "data": str(data), "eval_data": str(data), "lora_rank": 8})
+    name, data = "HuggingFaceTB/SmolLM2-135M-Instruct", chat_file(range(3), "held-out.jsonl")
+    task = load_task("hf", {"model": name, "data": str(chat_file([3])), "eval_data": str(data), "lora_rank": 8})
     shared = shared_task_settings(task)
     assert (shared["model"], len(shared["revision"])) == (f"hf://{name}", 40)
     model = task.build_model(1).eval()

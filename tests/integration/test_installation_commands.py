@@ -78,7 +78,7 @@ def older_driver(clone):
 
 
 def fine_tune(clone, flags=""):
-    model = clone.fixture("tiny_model")()
+    model = clone.fixture("tiny_model")(max_position_embeddings=512)
     clone.train(f"--model={model} --data=examples/chats.jsonl --lora-rank=8 --workers=1 --no-evaluator {flags}")
     clone.run("isles export runs/job --merge --output=merged")
     assert (clone.folder / "merged/model.safetensors").is_file()

@@ -92,6 +92,7 @@ def make_task(kind, folder, dtype, **settings):
     chats = [{"messages": [{"role": role, "content": text} for role, text in chat]} for chat in turns]
     (data := folder / "chats.jsonl").write_text("".join(json.dumps(chat) + "\n" for chat in chats))
     files = {"model": str(folder / "base"), "data": str(data), "eval_data": str(data), "layout": "messages"}
+    files["data_version"] = 10  # the last that validates on trained rows, whose loss falls in a few steps
     return load_task("hf", {**files, "context": 64, "learning_rate": 0.01, **settings})
 
 

@@ -83,7 +83,7 @@ def rank_pids(run):
     "chosen", [pytest.param([0, 2, 3], id="main"), pytest.param([1, 4], id="others", marks=pytest.mark.soak)]
 )
 def test_steps_match_one_process_with_one_large_batch(tiny_model, chat_file, image_folder, chosen):
-    text = {"data": str(chat_file(range(13))), "eval_data": str(chat_file(range(2), "held-out.jsonl"))}
+    text = {"data": str(chat_file(range(13))), "eval_data": str(chat_file(range(13, 15), "held-out.jsonl"))}
     tied = str(tiny_model("gpt2"))
     cases = [
         {**text, "model": tied},

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
@@ -22,12 +23,14 @@ from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data import labelled_text, seq2seq, tables, text
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.classes import Classes, missing_classes, stored_classes
+from isles.workers.trainer.data.context import Context, NoExamplesError
 from isles.workers.trainer.data.encoder import Encoder, tokenizer_fingerprint
 from isles.workers.trainer.data.formats.readers import image_columns, reading, table_batches
 from isles.workers.trainer.data.formats.table import format_of
 from isles.workers.trainer.data.mixing.mixture import combine
 from isles.workers.trainer.data.notes import PLACES_MAX, Notes, counted
 from isles.workers.trainer.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
+from isles.workers.trainer.data.prepared import RowLengths
 from isles.workers.trainer.data.records.layouts import Layouts
 from isles.workers.trainer.data.settings import CLASSIFICATION, DataSettings, split_sources
 from isles.workers.trainer.data.sources import (
@@ -49,7 +52,7 @@ PROMPT_CHARS_SHOWN: Final = 120
 def load_text(
     settings: DataSettings,
     tokenizer: Any,
-    context: int,
+    context: int | Context,
     *,
     vocab_size: int | None = None,
     truncate: bool = True,
@@ -60,7 +63,7 @@ def load_text(
     Args:
         settings: Where the data is and how to read it.
         tokenizer: A transformers tokenizer, which is not modified, or None for UTF-8 bytes.
-        context: Most tokens in an example. Text is packed into windows of this size; other records are truncated.
+        context: Most tokens in an example. Text is packed into windows, and other records are truncated.
         vocab_size: Token IDs must be below this. Defaults to the size of the tokenizer.
         truncate: With False, records are kept whole even if they exceed the context. For inspection only.
         is_seq2seq: Whether an encoder reads the prompts. A prompt and its completion may then each fill the context.
@@ -71,8 +74,9 @@ def load_text(
     """
     if CLASSIFICATION in split_sources(settings.layout):
         raise UsageError(f"--layout {CLASSIFICATION} needs a classifier. Pass --model, or another --layout.")
-    if context < 2:
-        raise UsageError(f"A context of {context} leaves no token to predict. Pass --context 2 or more.")
+    tokens, window, is_fitted = Context.of(context)
+    if tokens < 2:
+        raise UsageError(f"A context of {tokens} leaves no token to predict. Pass --context 2 or more.")
     vocab_size = vocab_size or (256 if tokenizer is None else len(tokenizer))
     if settings.chat_template and tokenizer is None:
         raise UsageError(
@@ -80,7 +84,7 @@ def load_text(
             "Pass --model, or remove --chat-template."
         )
     template = read_chat_template(settings.chat_template) if settings.chat_template else ""
-    key = [tokenizer_fingerprint(tokenizer), context, vocab_size, truncate, template]
+    key = [tokenizer_fingerprint(tokenizer), tokens, window, vocab_size, truncate, template]
     if is_seq2seq:
         key += ["seq2seq", seq2seq.target_language(tokenizer)]
     builder_class = seq2seq.Seq2SeqBuilder if is_seq2seq else text.TextBuilder
@@ -93,7 +97,7 @@ def load_text(
     if settings.streaming:
         from isles.workers.trainer.data.streaming.dataset import open_streams
 
-        return open_streams(settings, builder(each[0]), 2 * context if is_seq2seq else context)
+        return open_streams(settings, builder(each[0]), 2 * tokens if is_seq2seq else tokens, is_fitted=is_fitted)
     notes = [Notes() for _ in each]
     found = [find_sources(one, own, images=False) for one, own in zip(each, notes, strict=True)]
     check_disjoint_files(settings, found)
@@ -222,6 +226,8 @@ def _prepare(
         [key, settings.model_dump(include=names), fingerprint(sources.train), fingerprint(sources.validation)],
         partial(_build, settings, sources, make_builder),
     )
+    if "failure" in metadata:
+        raise NoExamplesError(metadata["failure"], [RowLengths(settings.data, metadata["lengths"])])
     classes = {}
     if label_of:
         for name in ["train", "validation"] if sources.validation else ["train"]:
@@ -256,28 +262,31 @@ def _open(
     origin = "from --eval-data" if settings.eval_data else "supplied" if sources.validation else "held out"
     if split.validation:
         validation = Examples(split.validation, decode)
+        if rows := split.held_out:
+            classes = classes and {**classes, "train": np.delete(classes["train"], rows)}
+            warnings.append(f"Skipped {counted(len(rows), 'example')} ({text.ALSO_VALIDATED}) of {settings.data}.")
+            notes.totals["Skipped row"] += len(rows)
+        if not train:
+            raise UsageError(f"{warnings[-1]} None remains to train on. Pass other --eval-data, or leave it out.")
     elif rows := split.held_out:
         validation = Examples(split.train, decode, only=rows)
         classes = classes and {"train": np.delete(classes["train"], rows), "validation": classes["train"][rows]}
     else:
         validation, origin, classes = train, "reused", {}
         warnings.append("The only example is used for both training and validation. Add data or pass --eval-data.")
-    totals = notes.totals.copy()
-    totals.update(metadata["totals"])
-    # A file on both sides has its own warning, and an entry of a release before 0.7.0 may hold this one.
-    has_warned = totals["Validating on training file"] or totals["Validating on training source"]
-    if split.repeated_share >= REPEATED_SHARE and not has_warned:
+    totals = notes.totals + Counter[str](metadata["totals"])
+    if split.repeated_share >= REPEATED_SHARE:
         warnings.append(
             f"{split.repeated_share:.0%} of the validation data of {settings.eval_data or settings.data} is also "
             "trained on. The validation loss will not show overfitting. Remove the copies, or pass other --eval-data."
         )
-    elif split.related_share >= REPEATED_SHARE and not has_warned:
+    elif split.related_share >= REPEATED_SHARE:
         cause = "" if sources.validation else " The groups of such rows are too few or too large to hold out whole."
         warnings.append(
             f"{split.related_share:.0%} of the validation rows of {settings.eval_data or settings.data} share their "
             f"question or conversation with a training row.{cause} Pass --eval-data with unseen ones."
         )
-    elif split.reply_share >= REPEATED_SHARE and not has_warned:
+    elif split.reply_share >= REPEATED_SHARE:
         warnings.append(
             f"{split.reply_share:.0%} of the validation rows of {settings.eval_data or settings.data} have a long "
             "reply that is also trained on. The validation loss rewards memorising it. Pass --eval-data with unseen "
@@ -327,6 +336,7 @@ def _open(
         validation_keys=split.keys,
         used_labels=tuple(used),
         system_prompt=metadata.get("system_prompt", ""),
+        row_lengths=[RowLengths(settings.data, metadata.get("lengths", ()))],
     )
 
 
@@ -337,15 +347,20 @@ def _build(
     builder = make_builder(notes)
     if isinstance(builder, text.TextBuilder) and not sources.pinned:  # Hub datasets get the hint before their download
         suggest_streaming_files(settings.data, sources.train)
+    if isinstance(builder, text.TextBuilder) and sources.validation and settings.data_rules.excludes_validation_rows:
+        builder.exclude(sources.validation)  # documents cannot be taken out once they are packed
     splits = {"train": sources.train} | ({"validation": sources.validation} if sources.validation else {})
     with closing(write_splits(folder, splits, builder)) as results:
         for split, (count, digest) in zip(splits, results, strict=True):
             if not count:
                 name = settings.data if split == "train" else settings.eval_data or settings.data
                 failure = f"{name} has no usable {split} examples."
-                raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
+                failure = " ".join([failure, *notes.sentences(), "Fix the data or pass other files."])
+                if not any(notes.lengths):
+                    raise UsageError(failure)
+                return {"failure": failure, "lengths": list(notes.lengths.items())}  # cached for `load_fitted`
             digests.append(digest)
     metadata = builder.describe()
     digest = digest_of(json.dumps([digests, metadata["labels"]]).encode())
     counted_items = {"warnings": notes.sentences(), "totals": dict(notes.totals), "tallies": notes.tallies()}
-    return {**metadata, "digest": digest, **counted_items}
+    return {**metadata, "digest": digest, "lengths": list(notes.lengths.items()), **counted_items}

@@ -269,7 +269,9 @@ class LabelledTextBuilder:
         for index, place in enumerate(places):
             inputs = {name: values[index] for name, values in encoded.items()}
             self._checks.note_lost_text(" ".join(side[index] for side in sides), inputs["input_ids"], place)
-            if len(inputs["input_ids"]) > self._context:
+            length = len(inputs["input_ids"])
+            self._notes.lengths[length if length > self._context else 0] += 1
+            if length > self._context:
                 reason = f"longer than {self._context} tokens"
                 self._notes.add("Truncated", "row", reason, place, "Raise --context if the model allows it.")
                 options = {"truncation": True, "max_length": self._context, "return_attention_mask": False}

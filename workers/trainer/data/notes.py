@@ -30,6 +30,8 @@ class Notes:
 
     def __init__(self) -> None:
         self.totals: Counter[str] = Counter()
+        self.lengths: Counter[int] = Counter()
+        """The `counts` of `RowLengths`."""
         self._counts: Counter[tuple[str, str, str]] = Counter()
         self._places: dict[tuple[str, str, str], list[str]] = {}
         self._remedies: dict[tuple[str, str, str], str] = {}
@@ -66,6 +68,7 @@ class Notes:
         return {
             "added": [[key, count, self._places[key], self._remedies[key]] for key, count in self._counts.items()],
             "ignored": list(self._ignored.items()),
+            "lengths": list(self.lengths.items()),
         }
 
     def restore(self, state: dict[str, Any]) -> None:
@@ -75,6 +78,7 @@ class Notes:
             self.totals[f"{verb} {noun}"] += count
             self._counts[key], self._places[key], self._remedies[key] = count, places, remedy
         self._ignored = {(noun, remedy): names for (noun, remedy), names in state["ignored"]}
+        self.lengths.update(dict(state["lengths"]))
 
     def sentences(self) -> tuple[str, ...]:
         """Return the warnings in order of first occurrence, followed by those about ignored fields."""

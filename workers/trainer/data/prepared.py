@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 
 class ExampleSet(Protocol):
@@ -28,6 +28,17 @@ class Mixture(Protocol):
         self, batch_size: int, collate: Callable[[Sequence[Any]], Any], seed: int, shards: Mapping[int, int]
     ) -> Any:
         """Return a `Batches` stream. `collate` builds a batch from examples."""
+
+
+class RowLengths(NamedTuple):
+    """The rows of one source, without its packed text."""
+
+    source: str
+    counts: Sequence[tuple[int, int]]
+    """Each length in tokens before any cut, with its number of rows. Rows that fit the context have the length 0."""
+
+    def count_above(self, tokens: int) -> int:
+        return sum(count for length, count in self.counts if length > tokens)
 
 
 @dataclass(frozen=True)
@@ -60,6 +71,8 @@ class PreparedData:
         used_labels: The labels that have examples, in either split. A table may declare others.
         system_prompt: The system prompt that all training examples have, from the data or the chat template. Empty if
             they have none, or several.
+        row_lengths: Those of each source.
+        context: The tokens at which rows were cut, if `load_fitted` loaded them.
     """
 
     train: ExampleSet
@@ -82,6 +95,8 @@ class PreparedData:
     used_labels: tuple[str, ...] = ()
     system_prompt: str = ""
     validation_keys: Any = None
+    row_lengths: Sequence[RowLengths] = ()
+    context: int = 0
 
 
 def shared_prompt(prompts: Iterable[str]) -> str:

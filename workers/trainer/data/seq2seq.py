@@ -73,8 +73,8 @@ class Seq2SeqBuilder(TextBuilder):
             raise RecordError("empty prompt")
         if not content.completion.strip():
             raise RecordError("empty completion")
-        prompt, is_prompt_cut = self._tokens("text", content.prompt, place)
-        completion, is_completion_cut = self._tokens("text_target", content.completion, place)
+        prompt, prompt_length = self._tokens("text", content.prompt, place)
+        completion, completion_length = self._tokens("text_target", content.completion, place)
         end = self._tokenizer.eos_token_id
         if end is not None and end not in completion and len(completion) < self._limit:
             completion.append(end)
@@ -83,7 +83,8 @@ class Seq2SeqBuilder(TextBuilder):
 
         ids = np.array([*prompt, *completion], np.int64)
         self._checks.check_range(ids, place)
-        if is_prompt_cut or is_completion_cut:
+        self._notes.lengths[max(prompt_length, completion_length)] += 1
+        if prompt_length or completion_length:
             reason = f"prompt or completion longer than {self._context:,} tokens; raise --context"
             self._notes.add("Truncated", "row", reason, place)
         if self._checks.has_unknown(completion):
@@ -93,8 +94,8 @@ class Seq2SeqBuilder(TextBuilder):
         self._preview(ids, is_trained)
         return [np.where(is_trained, ids, ~ids)]
 
-    def _tokens(self, argument: str, text: str, place: str) -> tuple[list[int], bool]:
-        """Pass a text to the tokenizer as this argument. Return its tokens, and whether they were truncated."""
+    def _tokens(self, argument: str, text: str, place: str) -> tuple[list[int], int]:
+        """Pass a text to the tokenizer as this argument. Return its tokens, and their whole number if they were cut."""
         start = text[: PIECE_CHARS + self._limit * TOKEN_CHARS_MAX]
         start.encode()  # raises UnicodeEncodeError for a lone surrogate, where tokenizers raises a vague TypeError
         encode = partial(self._own_tokenizer, **{argument: start}, verbose=False)
@@ -102,8 +103,8 @@ class Seq2SeqBuilder(TextBuilder):
         if argument == "text":  # any unknown token in a completion is reported
             self._checks.note_lost_text(start, ids, place)
         if len(ids) > self._limit:
-            return encode(truncation=True, max_length=self._limit)["input_ids"], True
-        return ids, len(start) < len(text)
+            return encode(truncation=True, max_length=self._limit)["input_ids"], len(ids)
+        return ids, self._limit + 1 if len(start) < len(text) else 0
 
 
 def _single_exchange(chat: Chat) -> Completion:

@@ -32,8 +32,6 @@ SPLIT_WORDS: Final = {
 LARGE_BYTES: Final = 20 * 10**9
 """Size of a source from which streaming is suggested. Preparing it takes hours of CPU time and as much disk again."""
 
-COPY_REMEDY: Final = "The validation loss will not show overfitting. Pass other --eval-data, or none to hold some out."
-
 File = TypeVar("File", str, Path)
 
 
@@ -99,7 +97,7 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
         sources.train += train
         sources.validation += validation
     if settings.eval_data:
-        _remove_overlap(sources, notes)
+        _remove_overlap(sources, settings, notes)
     for files in (sources.train, sources.validation):  # one table may label both splits
         files.extend(sorted({table for path in files if tables for table in tables_above(path, tables)}))
     return sources
@@ -177,12 +175,14 @@ def _splits_if_local(name: str, flag: str, notes: Notes, kind: _Kind) -> dict[st
         raise UsageError(f"Cannot read {flag} {name}: {error}. Check the path and its permissions.") from error
 
 
-def _remove_overlap(sources: Sources, notes: Notes) -> None:
-    """Do not train on validation files that lie in the training folder, unless they are all there is."""
+def _remove_overlap(sources: Sources, settings: DataSettings, notes: Notes) -> None:
+    """Do not train on validation files that lie in the training folder. A stored run may have no others."""
     validation = {path.resolve() for path in sources.validation}
     rest = [path for path in sources.train if path.resolve() not in validation]
-    for path in sorted(set(sources.train) - set(rest)):
-        notes.add("Held out" if rest else "Validating on", "training file", "also named by --eval-data", path)
+    if not rest and settings.data_rules.excludes_validation_rows:
+        raise UsageError(f"--eval-data names all files of {settings.data}. Leave it out to hold out some rows.")
+    for path in sorted(set(sources.train) - set(rest)) if rest else ():
+        notes.add("Held out", "training file", "also named by --eval-data", path)
     sources.train = rest or sources.train
 
 

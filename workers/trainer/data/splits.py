@@ -64,7 +64,7 @@ class Split(NamedTuple):
     validation: Path | None
     """Set if the validation examples were supplied or packed apart."""
     held_out: list[int]
-    """The rows of `train` that are validation examples."""
+    """The rows of `train` that are validation examples, or copies of supplied ones."""
     repeated_share: float
     """The share of its validation data that any source trains on."""
     keys: Keys | None
@@ -160,6 +160,9 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
     records = [read(source, are_documents=False) for source in sources]
     open_sources = [number for number, source in enumerate(sources) if not source.has_validation]
     _hold_out([(records[n][0], sources[n].classes) for n in open_sources], rules)
+    for train, *supplied in records if rules.excludes_validation_rows else ():
+        for items in supplied:
+            train.validated[np.isin(train.keys, items.keys) | np.isin(train.row_keys, items.row_keys)] = 1
     shares = _repeated_shares(records, by_size=False)
 
     # Equal documents are packed into unequal windows, so they are compared too.
@@ -181,9 +184,8 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
     ]
     for number, source in enumerate(sources if rules.splits_by_content else ()):
         path = source.folder / ("validation" if source.has_validation else "train")
-        keys = np.repeat(records[number][-1].groups.sample_keys, np.diff(record_starts(path)))[
-            rows[number] or slice(None)
-        ]
+        keys = np.repeat(records[number][-1].groups.sample_keys, np.diff(record_starts(path)))
+        keys = keys[rows[number]] if rows[number] and not source.has_validation else keys
         keys = _Items(_packed_paths(folder, number)[1]).keys if number in apart else keys
         keys.astype("<u8").tofile(folder / f"sample-{number}.keys")
     shares = [max(share, overlaps.get(number, 0)) for number, share in enumerate(shares)]
@@ -274,6 +276,8 @@ def _reply_keys(items: _Items, is_chosen: NDArray[np.bool_]) -> Keys:
 
 def _large_groups(items: _Items, source: StoredSource) -> list[tuple[int, int]]:
     """Find the large groups of which nothing is trained. A reranker that has many queries can spare some."""
+    if source.has_validation:
+        return []
     groups, size_min = items.groups, max(LARGE_GROUP_MIN, 0 if source.classes is None else TASK_SHARE * len(items.keys))
     is_untrained = ~np.isin(groups.keys, groups.keys[items.validated < 1])
     members = np.flatnonzero(is_untrained & (groups.conversations >= size_min))

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import cache, cached_property, partial
 from itertools import chain, pairwise
 from pathlib import Path
@@ -20,6 +20,7 @@ import numpy as np
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.chats.renderer import ChatExamples, ChatRenderer, Example
 from isles.workers.trainer.data.chats.template import template_of
+from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.encoder import PIECE_CHARS, Encoded, Encoder, Ids, Mask
 from isles.workers.trainer.data.formats.readers import reading
 from isles.workers.trainer.data.formats.table import read_records
@@ -39,6 +40,7 @@ PREVIEW_RECORDS: Final = 20
 PREVIEW_DOCUMENT_TOKENS: Final = 1 << 14
 TOKEN_CHARS_MAX: Final = 32
 """Text beyond this many characters per token of context is truncated without being tokenised."""
+ALSO_VALIDATED: Final = "also in the validation data"
 OTHER_TOKENS: Final = "the tokenizer cannot spell it behind the prompt's own tokens"
 OTHER_TOKENS_REMEDY: Final = (
     "The model may answer badly. End the prompt with a word, and begin the answer with a space."
@@ -74,7 +76,7 @@ class TextBuilder:
         settings: DataSettings,
         tokenizer: Any,
         template: str,
-        context: int,
+        context: int | Context,
         vocab_size: int,
         truncate: bool,
         notes: Notes,
@@ -90,13 +92,16 @@ class TextBuilder:
             tokenizer = copy.copy(tokenizer)
             tokenizer.chat_template = template
         self._tokenizer, self._encoder = tokenizer, Encoder(tokenizer)
-        self._context, self._notes = context, notes
+        self._context, self._window, _ = Context.of(context)
+        self._notes = notes
         self._checks = TokenChecks(tokenizer, vocab_size, notes)
-        self._limit = context if truncate else sys.maxsize
+        self._limit = self._context if truncate else sys.maxsize
         self._pending: list[Ids] = []
         self._num_pending = 0
         self._starts: list[tuple[int, int]] = []  # of the documents among the pending tokens, with their keys
         self._has_keys = settings.data_rules.splits_by_content and not settings.streaming
+        self._validation_keys: set[int] = set()
+        self._collects_keys = False
         self._key = 0  # of the running step
         self._prefixes: Sequence[int] = ()
         self._is_all_packed = self._is_training_split = True
@@ -153,6 +158,18 @@ class TextBuilder:
                 yield from self._run(step, known)
         yield from self._last_windows()
 
+    @contextmanager
+    def excluding(self) -> Iterator[None]:
+        """Skip, in later training data, the rows and documents that are read in this context."""
+        self._has_keys = self._collects_keys = True
+        yield
+        self._collects_keys = False
+
+    def exclude(self, files: list[Path]) -> None:
+        """Skip the rows and documents of these files in the training split. They are read, but not tokenised."""
+        with self.excluding(), ReadProgress("Reading validation data", files) as progress:
+            deque(self._plan_files(files, progress, Position()), maxlen=0)
+
     def state(self) -> dict[str, Any]:
         """Return, as JSON values, what a new builder needs to continue after the last group."""
         return {
@@ -207,7 +224,7 @@ class TextBuilder:
             "stop_token_ids": sorted({special[token] for token in self._stops if token in special}),
             "special_token_ids": sorted({index for index in special.values() if self._is_seen[index]}),
             "chat_template": self._template,
-            "window": self._context if self._is_all_packed else 0,
+            "window": self._window if self._is_all_packed else 0,
             "system_prompt": shared_prompt(self._system_prompts),
         }
 
@@ -251,7 +268,9 @@ class TextBuilder:
             layout, content = self._layouts.convert(record, place)
             has_key = self._has_keys and not isinstance(record, Tokens)  # a token file has no rows
             key = content_key(content) if has_key and not isinstance(content, Document) else 0
-            is_grouped = key and self._rules.keeps_groups_together
+            if self._is_excluded(key):
+                raise RecordError(ALSO_VALIDATED)
+            is_grouped = key and self._rules.keeps_groups_together and not self._settings.streaming
             prefixes = content_prefixes(content, joins_greeting=self._rules.divides_tasks) if is_grouped else []
             for step in self._plan_content(layout, content, noun, place):
                 step.place, step.notes, step.key = place, self._early_notes.take(), step.key or key
@@ -263,12 +282,23 @@ class TextBuilder:
         except UnicodeEncodeError as error:
             raise _not_unicode(error, place) from error
 
+    def _is_excluded(self, key: int) -> bool:
+        if self._collects_keys and key:
+            self._validation_keys.add(key)
+            return False
+        return self._is_training_split and key in self._validation_keys
+
     def _plan_content(self, layout: str, content: Content, noun: str, place: str) -> Iterator[Step]:
         if isinstance(content, Document):
             for index, (piece, is_last) in enumerate(self._encoder.pieces(content.blocks)):
                 text = self._encoder.with_eos(piece) if is_last else piece
                 key = row_key(piece) if self._has_keys else 0
-                yield Step(partial(self._pack_text, text, not index, place), text, size=len(text), key=key)
+                if not self._is_excluded(key):
+                    yield Step(partial(self._pack_text, text, not index, place), text, size=len(text), key=key)
+                elif is_last and not index:
+                    raise RecordError(ALSO_VALIDATED)
+                else:
+                    self._early_notes.skip("passage", ALSO_VALIDATED, place)
         elif isinstance(content, Chat):
             yield self._plan_chat(content, layout, place)
             return
@@ -406,13 +436,15 @@ class TextBuilder:
 
     def _truncate(self, tokenised: Iterable[_Tokenised], place: str) -> list[Ids]:
         """Cut the examples of one record to the context. Stop at the first that has nothing left to train on."""
-        kept, is_cut = [], False
+        kept, length = [], 0
         for ids, mask, is_partial in tokenised:
             self._checks.check_range(ids, place)
-            is_cut = is_cut or is_partial or len(ids) > self._limit
+            length = max(length, len(ids), self._limit + 1 if is_partial else 0)
             if not mask[1 : self._limit].any():  # the first token is never a target
                 break
             kept.append((ids[: self._limit], mask[: self._limit]))
+        is_cut = length > self._limit
+        self._notes.lengths[length if is_cut else 0] += 1
         if not kept:
             remedy = f" in the first {self._context:,}; raise --context" if is_cut else ""
             raise RecordError(f"no trained token{remedy}")
@@ -440,17 +472,17 @@ class TextBuilder:
             self._has_tokens = True
         self._pending.append(ids.astype(np.int64, copy=False))
         self._num_pending += len(ids)
-        if (size := (self._num_pending - 2) // self._context * self._context) <= 0:
+        if (size := (self._num_pending - 2) // self._window * self._window) <= 0:
             return []
         tokens = np.concatenate(self._pending)
         self._pending, self._num_pending = [tokens[size:]], len(tokens) - size
-        return self._windows(tokens[:size].reshape(-1, self._context))
+        return self._windows(tokens[:size].reshape(-1, self._window))
 
     def _last_windows(self) -> list[bytes]:
         tokens = np.concatenate([np.empty(0, np.int64), *self._pending])
         self._pending, self._num_pending = [], 0
-        if len(tokens) > self._context:
-            return self._windows([tokens[: max(2, self._context - 1)], tokens[-2:]])
+        if len(tokens) > self._window:
+            return self._windows([tokens[: max(2, self._window - 1)], tokens[-2:]])
         if len(tokens) == 1:
             self._notes.skip("token", "an example needs at least two", tokens[0])
             self._starts = []

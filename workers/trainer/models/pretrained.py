@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import warnings
 from collections.abc import Collection, Iterator, Sequence
@@ -49,7 +50,7 @@ WEIGHT_FILES: Final = ("model*.safetensors", "model.safetensors.index.json")
 """Pickled weights are never downloaded or loaded."""
 
 DEFAULT_CONTEXT: Final = 1024
-"""Tokens per example unless the model allows fewer. A model's own limit is often too large to train with."""
+"""Tokens of packed text, and of rows unless they need more. A model's own limit is often too large to train with."""
 READ_BYTES: Final = 8 << 20
 
 
@@ -215,6 +216,16 @@ class ModelSource:
     def positions_max(self) -> int:
         """The longest input. A config says that there is no limit by omission, or by -1."""
         return max(0, getattr(self.config.get_text_config(), "max_position_embeddings", None) or 0) or sys.maxsize
+
+    @property
+    def fitted_positions_max(self) -> int:
+        """The longest input that isles may choose. Some configs name their limit otherwise, and T5's has none."""
+        if self.positions_max < sys.maxsize:
+            return self.positions_max // 8 * 8  # RoBERTa's 514 include two that no token can have
+        entries = self.config.get_text_config().to_dict().items()
+        named = (value for name, value in entries if re.match("max_.*(position|seq_len)", name))
+        limits = [value for value in named if isinstance(value, int) and value > 0]
+        return int(min(limits, default=self.tokenizer.model_max_length))
 
     def context(self, requested: int | None) -> int:
         """Return the tokens per example. Raises UsageError if the model cannot take the requested number."""

@@ -18,6 +18,7 @@ from isles.proto.runtime.advice import advised
 from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatExamples, ChatRenderer
 from isles.workers.trainer.data.chats.template import read_chat_template
+from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.dataset import PreparedData, load_text
 from isles.workers.trainer.data.encoder import Encoder
 from isles.workers.trainer.data.notes import Notes
@@ -61,12 +62,8 @@ class CausalLanguageTask(PretrainedTask, TextTask):
             )
 
     @classmethod
-    def read_data(cls, settings: Any, source: ModelSource, context: int | None) -> PreparedData:
-        return load_text(settings, source.tokenizer, source.context(context), vocab_size=source.vocab_size)
-
-    @classmethod
-    def defaults(cls, settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:
-        return {"context": source.context(settings.context if "context" in settings.model_fields_set else None)}
+    def read_data(cls, settings: Any, source: ModelSource, context: Context) -> PreparedData:
+        return load_text(settings, source.tokenizer, context, vocab_size=source.vocab_size)
 
     @property
     def can_quantise(self) -> bool:
@@ -77,10 +74,6 @@ class CausalLanguageTask(PretrainedTask, TextTask):
         if self._metadata:
             return FROM_QLORA_MERGE in self._metadata
         return self.is_fine_tuning and is_qlora_merge(self._source)
-
-    def _load_data(self) -> PreparedData:
-        source = self._source
-        return load_text(self._settings, source.tokenizer, self._settings.context, vocab_size=source.vocab_size)
 
     @property
     def _is_chat(self) -> bool:

@@ -376,7 +376,7 @@ class TextTask(DataTask):
     def _validate(self, model: nn.Module, limit: MicroBatchLimit) -> float:
         """On a GPU the passes are filled across batches, because each pass of an offloaded model uploads it again."""
         is_on_host = next(model.parameters()).device.type == "cpu"
-        pool = 0 if is_on_host else VALIDATION_POOL_TOKENS // self._settings.context
+        pool = 0 if is_on_host else VALIDATION_POOL_TOKENS // self.config.context
         losses = [
             (self.loss(model, part.batch), part.share * self.count_targets(batch))
             for batch in self._validation_batches(pool)

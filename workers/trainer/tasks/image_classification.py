@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.workers.learner.tensors.uploads import upload
+from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.dataset import PreparedData, load_images
 from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads
 from isles.workers.trainer.models.published_configs import copy_code
@@ -20,13 +21,18 @@ from isles.workers.trainer.models.published_files import copy_missing
 from isles.workers.trainer.tasks.classification import ClassificationTask
 from isles.workers.trainer.tasks.configured import Batch
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, row_ranges
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 
 class ImageClassificationTask(ClassificationTask):
     """Single-label image classification. One image counts as one token."""
 
     @classmethod
-    def read_data(cls, settings: Any, source: ModelSource, context: int | None) -> PreparedData:  # noqa: ARG003
+    def choose_context(cls, settings: Any, source: ModelSource, requested: int | None) -> Context:  # noqa: ARG003
+        return Context.of(requested or TaskSettings().context)  # unused, but every run records one
+
+    @classmethod
+    def read_data(cls, settings: Any, source: ModelSource, context: Context) -> PreparedData:  # noqa: ARG003
         return load_images(settings)
 
     def _load_data(self) -> PreparedData:

@@ -67,7 +67,11 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> PretrainedTask:
         reason = "applies only to language models without an encoder. Leave it out."
         settings.refuse(frozenset({"load_in_4bit", "chat_template"}), reason)
     defaults |= _weight_format(settings, source) if source.head.is_causal else {}
-    task = kind.task(parse_settings(defaults | kind.task.defaults(settings, source) | given), source, metadata)
+    context = kind.task.choose_context(settings, source, given.get("context"))
+    defaults |= {"context": context.tokens, **kind.task.defaults(settings, source)}
+    task = kind.task(parse_settings(defaults | given), source, metadata)
+    if not metadata:
+        task.data_context = context
     if settings.load_in_4bit and not metadata:  # a stored run keeps its model
         check_quantisable(source)
     if kind.is_recorded:

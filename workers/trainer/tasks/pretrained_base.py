@@ -6,7 +6,7 @@ import copy
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,8 +16,9 @@ from torch import nn
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.names import renamer
+from isles.workers.trainer.data.context import Context, load_fitted
 from isles.workers.trainer.data.prepared import PreparedData
-from isles.workers.trainer.data.settings import HUB_PREFIX
+from isles.workers.trainer.data.settings import HUB_PREFIX, DataSettings
 from isles.workers.trainer.models.adapter_files import ADAPTER_FOLDER, BASE_DIGEST, CLASSES_CONFIG
 from isles.workers.trainer.models.adapter_source import AdaptedSource
 from isles.workers.trainer.models.casting import cast_on_use, compute_dtype
@@ -55,8 +56,10 @@ from isles.workers.trainer.tasks.sharing import (
     DEFAULT_PROMPT,
     GPT_ONLY,
     MODEL_KIND,
+    SITES_FIT_CONTEXT,
     SOURCES,
     SYSTEM_PROMPT,
+    WINDOW,
     from_pieces,
     recorded_system_prompt,
 )
@@ -91,13 +94,22 @@ class PretrainedTask(DataTask):
         source.has_former_heads = not settings.model_rules.keeps_trained_heads
         self._adapter = source.adapter if isinstance(source, AdaptedSource) else None
         self._metadata = metadata
+        window = int(metadata.get(WINDOW) or settings.context)
+        self.data_context = Context(settings.context, window, SITES_FIT_CONTEXT in metadata and bool(settings.data))
         self.system_prompt = recorded_system_prompt(metadata)
         """What `sample` puts before its prompt."""
 
     @classmethod
-    def read_data(cls, settings: Any, source: ModelSource, context: int | None) -> PreparedData:
+    def read_data(cls, settings: Any, source: ModelSource, context: Context) -> PreparedData:
         """Load the data that these `DataSettings` name, for the task and for `isles data`."""
         raise NotImplementedError
+
+    @classmethod
+    def choose_context(cls, settings: DataSettings, source: ModelSource, requested: int | None) -> Context:
+        """Return the context of a new run. Raises UsageError if the model cannot take the requested one."""
+        tokens = source.context(requested)
+        is_fixed = requested is not None or not settings.data  # a plan then needs no tokenizer
+        return Context.of(tokens) if is_fixed else Context.default(settings, tokens, source.fitted_positions_max)
 
     @classmethod
     def defaults(cls, settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:  # noqa: ARG003
@@ -151,7 +163,21 @@ class PretrainedTask(DataTask):
         return (*super().data_warnings, *self._check_base())
 
     def _load_data(self) -> PreparedData:
-        return self.read_data(self._settings, self._source, self._settings.context)
+        return load_fitted(partial(self.read_data, self._settings, self._source), self.data_context)
+
+    @property
+    def config(self) -> TaskSettings:
+        is_fitted = self.data_context.is_fitted
+        return self._settings.model_copy(update={"context": self.data.context}) if is_fitted else self._settings
+
+    def _context_metadata(self) -> dict[str, Scalar]:
+        """Return the context for the run record. One site's rows say nothing about another's, and are private."""
+        if self._metadata:
+            return {name: self._metadata[name] for name in (WINDOW, SITES_FIT_CONTEXT) if name in self._metadata}
+        if self.private_data and self.data_context.is_fitted:
+            return {WINDOW: self.data_context.window, SITES_FIT_CONTEXT: True}
+        tokens, window = self.config.context, self.data_context.window
+        return {"context": tokens, WINDOW: window} if tokens > window else {"context": tokens}
 
     def _data_metadata(self) -> dict[str, Scalar]:
         """Return what export and sampling must know about the data."""
@@ -215,6 +241,7 @@ class PretrainedTask(DataTask):
     @property
     def shared_settings(self) -> dict[str, Scalar]:
         shared = {name: value for name, value in super().shared_settings.items() if name not in GPT_ONLY}
+        shared |= self._context_metadata()
         sources = {"model": self._source}
         if self._adapter:
             self._check_base()

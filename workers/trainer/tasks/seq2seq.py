@@ -13,9 +13,9 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
-from isles.proto.run.record import Scalar
 from isles.proto.runtime.advice import advised
 from isles.workers.learner.tensors.uploads import upload
+from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.dataset import PreparedData, load_text
 from isles.workers.trainer.data.seq2seq import language_warnings
 from isles.workers.trainer.models.causal_loss import IGNORE_INDEX
@@ -23,7 +23,6 @@ from isles.workers.trainer.models.pretrained import SEQ2SEQ_CLASS, ModelSource
 from isles.workers.trainer.tasks.configured import Batch, TextTask
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
 from isles.workers.trainer.tasks.pretrained_base import PretrainedTask
-from isles.workers.trainer.tasks.settings import TaskSettings
 
 AUTO_CLASS: Final = SEQ2SEQ_CLASS
 
@@ -41,12 +40,8 @@ class Seq2SeqTask(PretrainedTask, TextTask):
     takes_system_prompt = True
 
     @classmethod
-    def defaults(cls, settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:
-        return {"context": source.context(settings.context if "context" in settings.model_fields_set else None)}
-
-    @classmethod
-    def read_data(cls, settings: Any, source: ModelSource, context: int | None) -> PreparedData:
-        context, warnings = source.context(context), language_warnings(source.tokenizer)
+    def read_data(cls, settings: Any, source: ModelSource, context: Context) -> PreparedData:
+        warnings = language_warnings(source.tokenizer)
         data = load_text(settings, source.tokenizer, context, vocab_size=source.vocab_size, is_seq2seq=True)
         return replace(data, warnings=(*data.warnings, *warnings))
 
@@ -125,7 +120,7 @@ class Seq2SeqTask(PretrainedTask, TextTask):
     @cached_property
     def example_tokens_max(self) -> int:
         """Prompts and completions are padded apart, so both may reach the length of the longer."""
-        return 2 * min(super().example_tokens_max, self._settings.context)
+        return 2 * min(super().example_tokens_max, self.config.context)
 
     def largest_batch(self, size: int) -> Batch:
         ids = torch.zeros(size, self.example_tokens_max // 2, dtype=torch.long)

@@ -53,6 +53,10 @@ CONTINUES_ADAPTER: Final = "meta_continues_adapter"
 """In the record of a run whose `--model` is a LoRA adapter."""
 FROM_QLORA_MERGE: Final = "meta_from_qlora_merge"
 """In the record of a run whose `--model` is a merged QLoRA model, or was fine-tuned from one."""
+WINDOW: Final = "meta_window"
+"""In the record, if `context` was chosen for long rows or private sites: the tokens of packed text."""
+SITES_FIT_CONTEXT: Final = "meta_sites_fit_context"
+"""In the record, if `context` is the model's limit, within which each private site chooses one for its rows."""
 SYSTEM_PROMPT: Final = "meta_system_prompt"
 """In the record, in pieces: the system prompt that all training examples have. Never with private data."""
 DEFAULT_PROMPT: Final = "meta_has_default_prompt"
@@ -139,6 +143,8 @@ def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, 
     free = PER_WORKER | per_site
     former = FORMER_DEFAULTS if "data" in record else {}  # the GPT on a corpus has none of these settings
     merged = {name: value for name, value in {**former, **record}.items() if name not in LOCAL | per_site}
+    if "context" in own:
+        merged.pop(SITES_FIT_CONTEXT, None)
     for name, value in own.items():
         default = former.get(name, TaskSettings.model_fields[name].default)
         if name in free:

@@ -16,6 +16,7 @@ from torch.nn import functional
 from isles.proto.errors import ConfigError, shown
 from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.uploads import upload
+from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.dataset import PreparedData, load_labelled_text
 from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads
 from isles.workers.trainer.tasks.classification import ClassificationTask
@@ -37,18 +38,27 @@ class TextClassificationTask(ClassificationTask):
     default_epochs = 3.0
 
     @classmethod
-    def defaults(cls, settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:
-        given = settings.context if "context" in settings.model_fields_set else None
-        values: dict[str, Scalar] = {"context": _context(source, given), "batch_size": 16, "validation_windows": 1000}
+    def choose_context(cls, settings: Any, source: ModelSource, requested: int | None) -> Context:
+        """RoBERTa's config counts two positions that no token can have, which its tokenizer knows."""
+        limit = min(source.positions_max, int(source.tokenizer.model_max_length))
+        if requested is None:
+            return Context.default(settings, min(limit, DEFAULT_CONTEXT), min(limit, source.fitted_positions_max))
+        if source.context(requested) > limit:
+            raise ConfigError(f"--context {requested} exceeds the {limit} tokens of {source.name}. Lower --context.")
+        return Context.of(requested)
+
+    @classmethod
+    def defaults(cls, settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:  # noqa: ARG003
+        values: dict[str, Scalar] = {"batch_size": 16, "validation_windows": 1000}
         return values | ({"learning_rate": LORA_RATE} if settings.lora_rank else {})
 
     @classmethod
-    def read_data(cls, settings: Any, source: ModelSource, context: int | None) -> PreparedData:
+    def read_data(cls, settings: Any, source: ModelSource, context: Context) -> PreparedData:
         size = getattr(source.config.get_text_config(), "vocab_size", None) or sys.maxsize  # CANINE hashes its tokens
-        return load_labelled_text(settings, source.tokenizer, _context(source, context), vocab_size=size)
+        return load_labelled_text(settings, source.tokenizer, context.tokens, vocab_size=size)
 
     def _load_data(self) -> PreparedData:
-        data = self.read_data(self._settings, self._source, self._settings.context)
+        data = super()._load_data()
         if not self._metadata:
             if len(data.labels) < 2 and not set(data.labels) <= set(self._source.classes):
                 text = f"--data has only the label {shown(data.labels[0])}. A classifier needs two or more."
@@ -174,11 +184,3 @@ class TextClassificationTask(ClassificationTask):
         inputs = self._tokenizer(*texts, truncation=True, max_length=self._settings.context, return_tensors="pt")
         probability, label = self._logits(model, dict(inputs))[0].softmax(dim=0).max(dim=0)
         return f": {self._classes[int(label)]} ({float(probability):.0%})"
-
-
-def _context(source: ModelSource, requested: int | None) -> int:
-    """RoBERTa's config counts two positions that no token can have, which its tokenizer knows."""
-    limit = min(source.context(requested), int(source.tokenizer.model_max_length))
-    if requested and requested > limit:
-        raise ConfigError(f"--context {requested} exceeds the {limit} tokens of {source.name}. Lower --context.")
-    return requested or min(limit, DEFAULT_CONTEXT)

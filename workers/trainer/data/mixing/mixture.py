@@ -189,6 +189,7 @@ def combine(
         special_token_ids=tuple(sorted({token for part in parts for token in part.special_token_ids})),
         chat_template=max(part.chat_template for part in parts),
         system_prompt=shared_prompt(part.system_prompt for part in parts),
+        row_lengths=[rows for part in parts for rows in part.row_lengths],
         mixture=WeightedSources(sources, labels, weights) if weights else JoinedSources(train, labels),
     )
 

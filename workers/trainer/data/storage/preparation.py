@@ -16,7 +16,7 @@ from isles.workers.trainer.data.storage.store import ExampleWriter, holds_exampl
 
 CHECKPOINT_SECONDS: Final = 10.0
 """Most work that an interruption loses. Data that is prepared sooner never waits for the disk in between."""
-CHECKPOINT_FORMAT: Final = 3
+CHECKPOINT_FORMAT: Final = 4
 """Increase this when a checkpoint's fields or positions change their meaning."""
 
 

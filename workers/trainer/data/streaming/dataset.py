@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.runtime.digests import digest_of
+from isles.workers.trainer.data.context import NoExamplesError
 from isles.workers.trainer.data.mixing.mixed_stream import SHARDS_PER_INTERLEAVED
 from isles.workers.trainer.data.mixing.mixture import (
     Selection,
@@ -19,9 +22,9 @@ from isles.workers.trainer.data.mixing.mixture import (
     short_labels,
 )
 from isles.workers.trainer.data.notes import Notes, counted
-from isles.workers.trainer.data.prepared import PreparedData
+from isles.workers.trainer.data.prepared import PreparedData, RowLengths
 from isles.workers.trainer.data.settings import DataSettings, joined_pins
-from isles.workers.trainer.data.sources import COPY_REMEDY, check_disjoint
+from isles.workers.trainer.data.sources import check_disjoint
 from isles.workers.trainer.data.streaming.listing import Listing, list_source
 from isles.workers.trainer.data.streaming.parts import PART_BYTES_MAX
 from isles.workers.trainer.data.streaming.source import Converter, StreamedSource
@@ -46,18 +49,23 @@ class _Sample:
         return map(decode_example, self.examples)
 
 
-def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBuilder], context: int) -> PreparedData:
+def open_streams(
+    settings: DataSettings, make_builder: Callable[[Notes], TextBuilder], context: int, *, is_fitted: bool
+) -> PreparedData:
     """Describe streamed data. Its `train`, counts and previews are those of a sample.
+
+    `context` is the most tokens of an example. With `is_fitted`, the `row_lengths` will decide it.
 
     Raises:
         UsageError: If a source is missing or refuses access, or a sampled record is malformed.
         UnreachableError: If a source's server does not answer.
     """
     notes, given, each = Notes(), settings.weights(), settings.per_source()
+    excludes = settings.data_rules.excludes_validation_rows
     listings = [list_source(one, "data", notes) for one in each]
     evaluation = list_source(settings, "eval_data", notes) if settings.eval_data else None
     if evaluation is not None:
-        listings = [_without(listing, evaluation, notes) for listing in listings]
+        listings = [_without(listing, evaluation, notes, with_copies=excludes) for listing in listings]
     elif len(listings) > 1:
         check_disjoint(
             [one.store.label for one in listings],
@@ -65,17 +73,27 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
             [_by_identity(one, one.validation) for one in listings],
         )
     converter, labels = Converter(make_builder(notes), notes), short_labels([one.data for one in each])
-    sources, samples, validation, previews = [], [], [], []
-    sample_warnings = []
+    sources, samples, validation, previews, sample_warnings, lengths = [], [], [], [], [], []
 
     def sample(source: StreamedSource, listing: Listing) -> _Sample:
-        if not (examples := source.sample(notes)):
+        notes.lengths.clear()
+        examples, counts = source.sample(notes), notes.lengths
+        if is_fitted and counts and source.has_small_sample:
+            counts = _lengths_of_full_sample(listing, source.settings, make_builder) or counts
+        lengths.append(RowLengths(listing.store.label, list(counts.items())))
+        if not examples:
             failure = f"{listing.store.label} has no usable examples in the sample of its files."
-            raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
+            raise NoExamplesError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]), lengths)
         return _Sample(examples, context * TOKEN_TYPE.itemsize)
 
     for listing, own in zip(listings, each, strict=True):
         supplied = evaluation or listing
+        if supplied.validation and (evaluation is None or not validation):
+            validated = StreamedSource(supplied.store, supplied.validation, own, converter)
+            with converter.builder.excluding() if excludes else nullcontext():
+                validation.append(sample(validated, supplied))
+            sample_warnings.append(_sample_warning(supplied, validated))
+            converter.builder.take_previews()
         source = StreamedSource(
             listing.store,
             listing.train,
@@ -90,11 +108,6 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         if not supplied.validation:
             validation.append(samples[-1])
             sample_warnings.append(_sample_warning(listing, source))
-        elif evaluation is None or not validation:
-            validated = StreamedSource(supplied.store, supplied.validation, own, converter)
-            validation.append(sample(validated, supplied))
-            sample_warnings.append(_sample_warning(supplied, validated))
-            converter.builder.take_previews()
     sizes = [source.parts.num_bytes for source in sources]
     weights = given or [size / sum(sizes) for size in sizes]
     held_out = Selection(validation) if evaluation else mixed_validation(validation, weights, settings.data_version)
@@ -129,15 +142,26 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         special_token_ids=tuple(metadata["special_token_ids"]),
         chat_template=metadata["chat_template"],
         system_prompt=metadata["system_prompt"],
+        row_lengths=lengths,
         mixture=WeightedSources(sources, labels, weights, filled, mixes_files=settings.data_rules.mixes_streamed_files),
     )
+
+
+def _lengths_of_full_sample(
+    listing: Listing, settings: DataSettings, make_builder: Callable[[Notes], TextBuilder]
+) -> Counter[int]:
+    """Measure more rows than a small source can hold out. A malformed one ends that, and training will skip it."""
+    notes = Notes()
+    with suppress(UsageError):
+        StreamedSource(listing.store, listing.train, settings, Converter(make_builder(notes), notes)).sample(notes)
+    return notes.lengths
 
 
 def _by_identity(listing: Listing, files: Sequence[File]) -> dict[Hashable, str]:
     return {listing.store.identity(file): file.name for file in files}
 
 
-def _without(listing: Listing, evaluation: Listing, notes: Notes) -> Listing:
+def _without(listing: Listing, evaluation: Listing, notes: Notes, *, with_copies: bool) -> Listing:
     """Do not train on the files of `--eval-data`, which may lie within a source under another relative name."""
     taken, rest = set(map(evaluation.store.identity, evaluation.validation)), []
     for file in listing.train:
@@ -145,12 +169,12 @@ def _without(listing: Listing, evaluation: Listing, notes: Notes) -> Listing:
             notes.add("Held out", "training file", "also named by --eval-data", file.name)
         else:
             rest.append(file)
+    for file in dict.fromkeys(replace(listing, train=rest).copies_of(evaluation)) if with_copies else ():
+        notes.add("Held out", "training file", "--eval-data has a copy", file.name)
+        rest.remove(file)
     if not rest:
         raise UsageError(f"--eval-data names all files of {listing.store.label}. Leave it out to hold out a sample.")
-    listing = replace(listing, train=rest)
-    for file in listing.copies_of(evaluation):
-        notes.add("Validating on", "training file", "--eval-data has a copy", file.name, COPY_REMEDY)
-    return listing
+    return replace(listing, train=rest)
 
 
 def _describe(label: str, weight: float, listing: Listing, source: StreamedSource) -> str:

@@ -168,7 +168,7 @@ class StreamedSource:
         self._reader, self._converter = SpanReader(store, settings), converter.for_source(settings)
         self.sampled_at_start: list[File] = []
         """The large files whose format kept the sample from most of their records, if they matter to it."""
-        self._rules = settings.data_rules
+        self.settings, self._rules = settings, settings.data_rules
         self._used_bytes = self.parts.num_bytes
         """The source's size without the columns that are left out."""
         self._picks: dict[int, Pick] = {}
@@ -195,6 +195,11 @@ class StreamedSource:
         if not self._rules.samples_streams_by_size:
             return [example for part in examples for example in part]
         return balanced(examples, [part.records for part in taken], list(self._picks.values()))
+
+    @property
+    def has_small_sample(self) -> bool:
+        """Whether the source is too small to spare a sample of the usual size."""
+        return self._holds_out and HELD_OUT_SHARE * self._used_bytes < SAMPLE_PARTS * SAMPLE_CHARS
 
     def indivisible_files(self) -> list[File]:
         """Return the files of the sample that have several parts, of which only one has records."""

@@ -27,8 +27,8 @@ def test_a_token_mask_is_obeyed(column):
 def test_held_out_files_need_no_file_named_train(chat_file, tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     (tmp_path / "set").mkdir()
-    for name, count in {"chats": 9, "chats_val": 4, "chats_test": 2}.items():
-        chat_file(range(count), f"set/{name}.jsonl")
+    for name, numbers in {"chats": range(9), "chats_val": range(9, 13), "chats_test": range(13, 15)}.items():
+        chat_file(numbers, f"set/{name}.jsonl")
     data = load_text(DataSettings(data=str(tmp_path / "set")), None, 200)
     assert (len(data.train), len(data.validation)) == (9, 4)
     assert any("test" in warning for warning in data.warnings)

@@ -106,23 +106,23 @@ def test_any_batch_size_gives_the_recorded_result(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("version", "has_tokenizer"), [(1, False), (2, True)])
+@pytest.mark.parametrize(("version", "has_tokenizer"), [(1, False), (2, True), (11, False)])
 def test_an_interruption_after_every_step_changes_nothing(
     corpus, load, tokenizer, monkeypatch, leak_watch, version, has_tokenizer
 ):
-    corpus |= {"tokenizer": tokenizer if has_tokenizer else None, "data_version": version}
-    expected = outcome(load(**corpus))
+    corpus |= {"tokenizer": tokenizer if has_tokenizer else None, "data_version": version, "label_column": "none"}
+    expected = load(**corpus)
     monkeypatch.setenv("HF_HOME", "second")
     fail_after(monkeypatch, 1, KeyboardInterrupt)
     positions = []
     while len(positions) < 100:
         try:
-            found = outcome(load(**corpus))
+            found = load(**corpus)
             break
         except KeyboardInterrupt:
             saved = json.loads(checkpoints()[0].read_text())
             positions.append((len(saved["written"]), *saved["builder"]["position"]))
-    assert found == expected
+    assert (outcome(found), found.row_lengths) == (outcome(expected), expected.row_lengths)
     assert positions == sorted(positions)
     assert {(1, 2, 0, 2), (1, 4, 0, 1), (2, 0, 1, 1)} <= set(positions)  # within a text, tokens and the second split
     assert not checkpoints()
@@ -163,6 +163,7 @@ def test_after_a_kill_only_the_records_since_the_checkpoint_are_tokenised(write,
 @pytest.mark.long
 @pytest.mark.parametrize("damaged", [CHECKPOINT_NAME, "train.data", "train.offsets", None])
 def test_a_full_disk_keeps_the_checkpoint_and_a_damaged_one_is_not_used(corpus, load, monkeypatch, capsys, damaged):
+    corpus |= {"label_column": "none"}
     expected = outcome(load(**corpus))
     monkeypatch.setenv("HF_HOME", "second")
     fail_after(monkeypatch, 20, OSError(errno.ENOSPC, "No space left on device"))
@@ -216,7 +217,7 @@ def test_a_tokenizer_with_rules_of_its_own_is_called_for_each_text(write, load, 
 
 def test_records_in_memory_give_the_examples_of_a_file(write, load, tokenizer):
     records = [{"text": words(30, seed)} for seed in range(5)] + [chat("q", "a")]
-    data = load(write("a.jsonl", records), tokenizer, context=64, eval_data="a.jsonl")
+    data = load(write("a.jsonl", records), tokenizer, context=64, eval_data=write("b.txt", "other"))
     builder = text.TextBuilder(DataSettings(), tokenizer, "", 64, len(tokenizer), True, Notes())
     for _ in range(2):
         examples = map(text.decode_example, builder.convert([("here", record) for record in records]))

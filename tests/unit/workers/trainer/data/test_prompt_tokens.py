@@ -45,7 +45,7 @@ def slow():
 
 
 def examples(write, tokenizer, rows=ROWS, **settings):
-    settings = DataSettings(data=write("a.jsonl", rows), eval_data=write("b.jsonl", rows), **settings)
+    settings = DataSettings(data=write("a.jsonl", rows), eval_data=write("b.txt", "the harbour"), **settings)
     data = load_text(settings, tokenizer, 99)
     return [(ids[labels < 0].tolist(), labels[labels >= 0].tolist()) for ids, labels in data.train], data.warnings
 

@@ -138,7 +138,7 @@ def test_replies_are_trained_as_generated_up_to_a_stop_token(path, tokenizer, wr
     tokenizer.chat_template = path.read_text(encoding="utf-8")
     roles = "<|system|><|user|><|assistant|>"  # some templates build these from the role's name
     tokenizer.add_tokens(sorted(set(CONTROL_TOKEN.findall(tokenizer.chat_template + roles))), special_tokens=True)
-    data = load(write("a.jsonl", records()), tokenizer, context=1 << 14, eval_data=write("b.jsonl", records()[:1]))
+    data = load(write("a.jsonl", records()), tokenizer, context=1 << 14, eval_data=write("b.txt", "Other text"))
     warnings = " ".join(data.warnings)
     assert not re.search("Skipped|Truncated|Changed|Dropped|Did not|Trained", warnings), warnings
 

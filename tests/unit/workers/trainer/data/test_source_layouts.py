@@ -99,16 +99,16 @@ def test_a_column_is_not_guessed(name, content, write, load):
 
 @pytest.mark.long
 @both_ways
-def test_a_copy_of_the_training_data_is_a_poor_validation_set(streaming, write, load):
+def test_a_copy_of_the_training_data_is_no_validation_set(streaming, write, load):
     rows = [{"prompt": f"{number:03}?", "completion": "yes"} for number in range(200)]
     write("a.jsonl", rows[:100])
-    evaluations = {write("copy.jsonl", rows[:100]): True, write("other.jsonl", rows[100:]): False}
-    if not streaming:
-        evaluations[write("copy.jsonl.gz", gzip.compress(Path("a.jsonl").read_bytes()))] = True
-        evaluations[write("part.jsonl", rows[90:110])] = True
-    for name, is_copy in evaluations.items():
-        warnings = load("a.jsonl", eval_data=name, streaming=streaming).warnings
-        assert ["will not show overfitting" in warning for warning in warnings] == [True] * is_copy, name
+    write("copy.jsonl", rows[:100])
+    for name in ("copy.jsonl", write("copy.jsonl.gz", gzip.compress(Path("a.jsonl").read_bytes()))):
+        with pytest.raises(UsageError, match=r"names all files|also in the validation data"):
+            load("a.jsonl", eval_data=name, streaming=streaming)
+    for first, count in ((90, 90), (100, 100)):
+        data = load("a.jsonl", eval_data=write("part.jsonl", rows[first:110]), streaming=streaming)
+        assert (len(data.train), bool(data.warnings)) == (count, count < 100)
 
 
 @both_ways

@@ -152,18 +152,19 @@ def test_one_source_does_not_train_on_what_another_holds_out(write, load, layout
 
 
 @pytest.mark.parametrize("layout", ROWS)
-def test_supplied_copies_get_a_warning_however_the_cache_was_filled(write, load, layout):
+def test_a_stored_run_warns_of_supplied_copies_however_the_cache_was_filled(write, load, layout):
     write("d/train.jsonl", rows(range(100, 200), layout))
     write("d/validation.jsonl", rows(shuffled(range(190, 210)), layout))
     for _ in range(2):
-        assert overlaps(load("d", context=100)) == ["50%"]
-        assert overlaps(load("d/train.jsonl", eval_data="d/validation.jsonl", context=100)) == ["50%"]
+        assert overlaps(load("d", context=100, data_version=10)) == ["50%"]
+        assert overlaps(load("d/train.jsonl", eval_data="d/validation.jsonl", context=100, data_version=10)) == ["50%"]
 
 
 def test_the_copies_in_all_sources_add_up(write, load):
     names = [write(f"{first}.jsonl", rows(range(first, first + 50))) for first in (0, 50, 100)]
     other = write("other.jsonl", rows([0, 50, 100, *range(900, 917)]))
-    assert overlaps(load("\n".join(names), eval_data=other)) == ["15%"]
+    assert overlaps(load("\n".join(names), eval_data=other, data_version=10)) == ["15%"]
+    assert set(crates(load("\n".join(names), eval_data=other).train)) == set(range(150)) - {0, 50, 100}
 
 
 def test_text_that_contains_the_end_token_is_not_taken_for_several_documents(write, load, tokenizer):

@@ -204,7 +204,7 @@ def test_supplied_validation_data_is_not_trained_on(stream, write, settings):
 @pytest.mark.parametrize("other", ["corpus/sub", "link.jsonl", "corpus/validation.jsonl"])
 def test_sources_that_share_a_file_need_separate_validation_data(load, write, streaming, other):
     for name in ("corpus/train.jsonl", "corpus/sub/b.jsonl", "corpus/validation.jsonl", "own.jsonl"):
-        write(name, jsonl(documents(50)))
+        write(name, jsonl(documents(50, 100 * len(name))))
     Path("link.jsonl").symlink_to("corpus/train.jsonl")
     with pytest.raises(UsageError, match=f"--data corpus and --data {other} share the file"):
         load(f"corpus\n{other}", streaming=streaming)
@@ -227,7 +227,7 @@ def test_the_sample_tells_sorted_classes_from_labels_of_bad_answers(stream, writ
     rows = [
         {"question": "?", "answer": text, "label": at * num_classes // 600} for at, text in enumerate(documents(600))
     ]
-    data = stream(write("a.jsonl", rows))
+    data = stream(write("a.jsonl", rows), data_version=10 if num_classes == 2 else 11)  # a new run asks which it is
     assert sorted(numbers([*trained(data), *(ids for ids, _ in data.validation)])) == list(range(first, 600))
 
 

@@ -91,7 +91,7 @@ def test_an_adapter_that_would_load_only_in_part_is_merged(tmp_path):
     assert re.search("will be a merged model.*shared_experts", " ".join(task.inspect(task.build_model(1))))
     settings = {"model": str(tmp_path / "merged-False/adapter"), "data": str(tmp_path / "chats.jsonl")}
     with pytest.raises(UsageError, match="Pass the merged model"):
-        load_task("hf", {**settings, "eval_data": settings["data"], "context": 64}).build_model(1)
+        load_task("hf", {**settings, "context": 64}).build_model(1)
 
 
 @pytest.mark.parametrize("kind", ["mixtral", "laguna"])

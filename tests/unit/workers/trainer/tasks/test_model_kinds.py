@@ -23,7 +23,7 @@ from support.text_classifiers import save_classifier
 class OddTokens(PretrainedTask, TextTask):
     @classmethod
     def read_data(cls, settings, source, context):
-        return load_text(settings, source.tokenizer, source.context(context))
+        return load_text(settings, source.tokenizer, context)
 
     def loss(self, model, batch):
         return model(**batch | {"labels": batch["input_ids"] % 2}).loss

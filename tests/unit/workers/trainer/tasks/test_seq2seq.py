@@ -15,6 +15,7 @@ from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.data.seq2seq import target_language
+from isles.workers.trainer.data.versions import DATA_VERSION
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit
 from isles.workers.trainer.tasks.model_card import model_card
@@ -61,7 +62,8 @@ def save_model(folder, kind="t5", is_tied=True):
 
 def task_for(model, folder, rows=ROWS, **settings):
     (path := folder / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return load_task("hf", {"model": str(model), "data": str(path), "eval_data": str(path), **settings})
+    both = {"eval_data": str(path), "data_version": 10}  # the last version that validates on trained rows
+    return load_task("hf", {"model": str(model), "data": str(path), **both, **settings})
 
 
 def record_of(task):
@@ -168,6 +170,14 @@ def test_each_side_is_truncated_alone_and_unusable_rows_are_reported(tmp_path):
     assert list(map(texts, data.train)) == [("abcde</s>", "klm</s>"), ("a\n\nb</s>", "01234</s>"), ("hi</s>", "ho</s>")]
     for reason in ("longer than 6 tokens", "one request and one reply", "empty prompt"):
         assert reason in " ".join(data.warnings)
+
+
+@pytest.mark.parametrize("side", ["prompt", "completion"])
+def test_the_default_context_holds_the_longer_side(tmp_path, side):
+    rows = [{"prompt": f"in {number}", "completion": f"out {number}", side: "a" * 1500} for number in range(4)]
+    task = task_for(save_model(tmp_path / "base"), tmp_path, rows, eval_data="", data_version=DATA_VERSION)
+    assert task.shared_settings["context"] == 2048
+    assert all("a" * 1500 + "</s>" in texts(example) for example in task.data.train)
 
 
 def test_streamed_pairs_end_with_eos_although_the_tokenizer_adds_none(tmp_path):
