@@ -148,7 +148,7 @@ def test_accumulation_and_checkpointing_give_the_step_of_one_large_batch(tiny_mo
 
 @pytest.mark.long
 def test_padding_counts_neither_as_tokens_nor_in_the_loss(tiny_model, chat_file):
-    folder, data, held_out = tiny_model(), chat_file(), str(chat_file(range(7), "held-out.jsonl"))
+    folder, data, held_out = tiny_model(), chat_file(), str(chat_file(range(40, 47), "held-out.jsonl"))
     task, single = (task_of(folder, data, eval_data=held_out, batch_size=size) for size in (4, 1))
     model, results = trained(task, steps=10)
     assert sum(result.tokens for result in results) == sum(len(task.data.train[n][0]) for n in range(40))

@@ -121,7 +121,7 @@ def test_a_pair_reaches_the_model_as_the_pipeline_encodes_it(tmp_path):
     transformers.BertTokenizer(vocab=letters).save_pretrained(base)
     rows = [("a b", "c", "no"), ("d", "a b c", "yes"), ("c c a", "b d", "yes")]
     (path := tmp_path / "a.csv").write_text("\n".join(["premise,hypothesis,label", *map(",".join, rows)]))
-    (trained := tmp_path / "b.csv").write_text("premise,hypothesis,label\na,b,no\nb,a,yes\nc,d,yes")
+    (trained := tmp_path / "b.csv").write_text("premise,hypothesis,label\na d,b c,no\nb d,a c,yes\nc d,d a,yes")
     task = load_task("hf", {"model": base, "data": str(trained), "eval_data": str(path)})
     assert task.data.validation[0][0]["token_type_ids"] == [0, 0, 0, 0, 1, 1]
     classify = transformers.pipeline("text-classification", base, top_k=None)
