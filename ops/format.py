@@ -66,6 +66,13 @@ def rate(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
+def metric_text(value: float | None) -> str:
+    """Format a validation metric of any size. None stands for NaN or infinity."""
+    if value is None:
+        return "not finite"
+    return f"{value:.4f}" if not value or 0.001 <= abs(value) < 1e6 else f"{value:.3e}"
+
+
 def percent(fraction: float) -> str:
     """Format a fraction in [0, 1] as a percentage, never rounding up to 100 %."""
     return f"{min(fraction * 100, 99.9):.1f} %" if fraction < 1 else "100 %"

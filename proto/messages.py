@@ -496,8 +496,9 @@ class LearnerInfo(Part):
     num_shards: Count = 0
     is_draining: bool = False
     """The learner has stopped training and is submitting its remaining work, so rounds need not wait for it."""
+    is_validating: bool = False
     costs: SyncCosts | None = None
-    """From its last PROGRESS to this broker process."""
+    """Both from its last PROGRESS to this broker process."""
     site: NameOrNone = ""
     """Empty unless the run has private data."""
     site_weight: NotNegative = 0.0
@@ -523,9 +524,9 @@ class ReportInfo(Part):
     reporter: Name
     unix: NotNegative
     site: Annotated[str, Field(max_length=64)] = ""
-    """The site of the worker that reported, from its session. Empty for an evaluator."""
+    """The site of the worker that reported, from its session. Empty for an evaluator, and with shared data."""
     metrics: Metrics = {}
-    """That site's validation. `value` repeats its loss, or is 0. An evaluator gives `num_examples` here."""
+    """A worker's validation. `value` repeats its loss, or is 0. An evaluator gives `num_examples` here."""
     is_undone: bool = False
     """A rollback has abandoned these versions. Set when the report is read, and never stored."""
 
@@ -534,7 +535,7 @@ class BestValidation(Part):
     """The lowest validation loss of the weights that no rollback has undone."""
 
     loss: float
-    """The evaluator's loss or, if sites validate, their weighted mean."""
+    """The evaluator's or script's loss or, if sites validate, their weighted mean."""
     round: Count
     tokens: NotNegative
     versions: dict[FragmentId, Version]
@@ -1030,6 +1031,8 @@ class Welcome(Message):
     """Further sites that must join before the first step. A site counts once its HELLO has the manifest's digest."""
     scaling: Scaling | None = None
     """Set for a worker of a run with step scaling."""
+    validates_for_site: bool = True
+    """As in ALIVE."""
 
 
 class Init(Message):
@@ -1072,6 +1075,8 @@ class Progress(Message):
     privacy: PrivacyReport | None = None
     is_validating: bool = False
     """The learner is validating the global model, so a pause in its steps is no cause for an alert."""
+    offers_validation: bool = False
+    """The learner's loop asks whether a validation is due, or has not begun."""
     unpaced_step_seconds: NotNegative = 0.0
     """`step_seconds` without the waits for other sites. 0 if the learner takes no part in pacing."""
     peak_rate: NotNegative = 0.0
@@ -1112,7 +1117,7 @@ class Alive(Message):
     run_state: RunState | None = None
     """Set once the run exists."""
     validates_for_site: bool = True
-    """False if another worker of the learner's site validates during the run."""
+    """False if another worker validates for the learner's site or, with shared data, for the run."""
     pace: Pace | None = None
     """Set while the learner's site is too fast for its share of the steps."""
     scaling: Scaling | None = None
@@ -1505,7 +1510,7 @@ class ShardsLeased(Message):
 
 
 class Report(Message):
-    """Evaluator or site -> broker: a metric of the global parameters at these versions. Answered by DONE."""
+    """Evaluator or worker -> broker: a metric of the global parameters at these versions. Answered by DONE."""
 
     tag = 52
     name: Annotated[str, Field(max_length=64)]
@@ -1513,7 +1518,7 @@ class Report(Message):
     versions: dict[FragmentId, Version] = {}
     tokens: NotNegative = 0.0
     metrics: Metrics = {}
-    """A site's validation, or an evaluator's `num_examples`. From a worker, only this and `versions` are read."""
+    """A worker's validation, or an evaluator's `num_examples`. From a worker, only this and `versions` are read."""
 
 
 class Done(Message):

@@ -207,6 +207,7 @@ class LearnerState:
             "scale_max": self.scale_max,
             "num_shards": num_shards,
             "is_draining": self.is_draining,
+            "is_validating": self.is_validating,
         }
         if self._info is None or self._info_fields != info_fields:
             self._info_fields = info_fields

@@ -1,4 +1,7 @@
-"""Store the sites' validations: the newest of each site, and a history among the other reports. Pure."""
+"""Store the workers' validations: the newest of each site, and a history among the other reports. Pure.
+
+With shared data, all workers form one site, whose name is empty.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ NEWEST_KEY: Final = "site_validation"
 TABLE_KEY: Final = "site_table"
 """The index value with the sites as the status last showed them, for readers of a store without a broker."""
 HISTORY_SECONDS_MIN: Final = 1.0
-"""A site adds at most one report to the history in each such period, and one for the final model."""
+"""A site adds at most one report to the history in each such period, except for the final model or other metrics."""
 STATUS_BYTES_MAX: Final = HEADER_BYTES_MAX // 8
 """Size limit for the validations in one status: about 4,000 sites with a few metrics each."""
 
@@ -63,8 +66,8 @@ class SiteReports:
         newest, _ = self._load(report.site)
         if newest is None:
             return True
-        if report.versions == newest.versions:
-            return report.metrics != newest.metrics
+        if report.versions == newest.versions:  # with shared data, every worker may validate the final model
+            return report.metrics != newest.metrics if report.site else _adds_metrics(report, newest)
         return sum(report.versions.values()) >= sum(newest.versions.values())
 
     def reporter(self, site: str) -> str:
@@ -80,7 +83,8 @@ class SiteReports:
         self._newest[report.site] = report, len(stored)
         is_first_final = is_final and (before is None or before.versions != report.versions)
         added_at = self._added_at.get(report.site)
-        if added_at is not None and now - added_at < HISTORY_SECONDS_MIN and not is_first_final:
+        is_recent = added_at is not None and now - added_at < HISTORY_SECONDS_MIN
+        if is_recent and before is not None and not (is_first_final or _adds_metrics(report, before)):
             return False
         self._added_at[report.site] = now
         return True
@@ -114,3 +118,7 @@ class SiteReports:
             except ValidationError:  # there is none, or it is damaged until the next report replaces it
                 self._newest[site] = None, 0
         return self._newest[site]
+
+
+def _adds_metrics(report: ReportInfo, earlier: ReportInfo) -> bool:
+    return not report.metrics.keys() <= earlier.metrics.keys()

@@ -1,6 +1,6 @@
 """Follow the validation loss of a run: its best value, and whether early stopping is due. Pure.
 
-A validation is one report of the evaluator. In a run whose sites validate, it is one report of every live site instead.
+A validation is one report of the evaluator or of a script. Where sites validate, it is one report of every live site.
 Patience counts stretches of training since the best validation, and at most one for each validation.
 Validations that a rollback has undone do not count, and the wait for an improvement begins anew after a rollback.
 """
@@ -86,7 +86,7 @@ class Validations:
         if progress >= UNVALIDATED_PROGRESS and self._standing.last_round <= 0 and not record.rollbacks:
             return Alert(
                 f"{ignored}, because no validation loss of a trained model has arrived.",
-                "It needs an evaluator that keeps up, or private data with sites that report their loss.",
+                "It needs an evaluator that keeps up, or workers that report a `loss` when they validate.",
             )
         total = round(stretches_done(record, tokens_merged, rounds_committed) / progress)
         if record.stretch_tokens is not None and self.patience >= total:

@@ -201,6 +201,7 @@ def _welcome(state: State, session: Session) -> Welcome:
         bytes_starting=state.uploads.bytes_received if state.record is None else 0,
         sites_awaited=state.sites.num_awaited if state.has_sites else 0,
         scaling=state.membership.scaling if _shares_scaling(state, session) else None,
+        validates_for_site=_validates_for_site(state, session, is_offered=True),
     )
 
 
@@ -281,7 +282,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         has_lost_shards=has_lost_shards,
         workload=workload,
         run_state=state.run_state,
-        validates_for_site=_validates_for_site(state, session),
+        validates_for_site=_validates_for_site(state, session, is_offered=message.offers_validation),
         scaling=membership.census.scaling if _shares_scaling(state, session) else None,
         pace=state.paces.get(session.id) if session.role == "worker" else None,
         lead_steps=lead.steps,
@@ -297,12 +298,15 @@ def _shares_scaling(state: State, session: Session) -> bool:
     return session.role == "worker" and state.record is not None and STEP_SCALING in state.record.features
 
 
-def _validates_for_site(state: State, session: Session) -> bool:
-    """Leave a site's validations to the worker that reported last, for as long as that one keeps working."""
-    if session.role != "worker" or not state.has_sites:
+def _validates_for_site(state: State, session: Session, *, is_offered: bool) -> bool:
+    """Leave validations to one worker while it keeps working: the site's last to report, or else the first to offer."""
+    if session.role != "worker":
         return True
-    reporter = state.site_reports.reporter(state.membership.site_of(session.id))
-    return reporter == session.id or not state.membership.is_working(reporter)
+    is_working = state.membership.is_working
+    if not state.has_sites and (state.validator == session.id or not is_working(state.validator)):
+        state.validator = session.id if is_offered else ""
+    chosen = state.site_reports.reporter(state.membership.site_of(session.id)) if state.has_sites else state.validator
+    return chosen == session.id or not is_working(chosen)
 
 
 def handle_leave(state: State, session: Session, arrival: MessageArrived, message: Leave) -> list[Instruction]:

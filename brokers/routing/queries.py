@@ -36,6 +36,7 @@ from isles.proto.messages import (
     Totals,
     VersionReply,
 )
+from isles.proto.observability.validation import EVALUATOR
 
 HISTORY_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
 """Size limit for the versions in one HISTORY reply. Extra requests are cheap; a large reply blocks the broker."""
@@ -113,12 +114,12 @@ def handle_report(state: State, session: Session, arrival: MessageArrived, messa
 
 def _handle_site_report(state: State, session: Session, arrival: MessageArrived, message: Report) -> list[Instruction]:
     """Store a validation under the session's site. Over the key's quota, only the newest one is kept."""
-    if state.record is None or not state.has_sites:
-        text = f"This run has no private data, so it has no site for the report of worker {session.id}."
+    if state.record is None or not (state.has_sites or state.record.shares_validation):
+        text = f"Only an evaluator validates this run, so it takes no report from worker {session.id}."
         return respond(arrival, Error(code="bad-message", text=text))
-    site, num_trained = state.membership.site_of(session.id), state.record.sync.num_fragments
+    site = state.membership.site_of(session.id) if state.has_sites else EVALUATOR
     info = state.site_reports.describe(
-        message, site=site, reporter=session.id, unix=state.unix, num_trained=num_trained
+        message, site=site, reporter=session.id, unix=state.unix, num_trained=state.record.sync.num_fragments
     )
     if isinstance(info, Error):
         return respond(arrival, info)

@@ -105,6 +105,8 @@ class State:
     processes: Processes = field(init=False)
     store: str = field(init=False)
     """Random name of the store."""
+    validator: str = ""
+    """With shared data: the worker whose turn it is to validate, if any."""
     _record: RunRecord | None = None
     _num_values: list[int] | None = None
 

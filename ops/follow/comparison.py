@@ -12,24 +12,15 @@ from isles.ops.admin.export import read_description
 from isles.ops.admin.run_settings import described_settings
 from isles.ops.follow.result_folder import LOCK_FILE, ResultFolder
 from isles.ops.follow.summary import Summary
-from isles.ops.format import amount, percent, seconds_text
+from isles.ops.format import amount, metric_text, percent, seconds_text
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
 from isles.proto.runtime.advice import advised
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 from isles.workers.trainer.training.saved_models import is_result
 
-COLUMNS: Final = (
-    "run",
-    "ended",
-    "workers",
-    "tokens",
-    "time",
-    "best loss",
-    "last loss",
-    "validation",
-    "settings that differ",
-)
+COLUMNS: Final = ("run", "ended", "workers", "tokens", "time", "best loss", "last loss")
+"""Each further metric gets a column with its last value. It has no best one, since higher may be better."""
 
 
 class Result(NamedTuple):
@@ -72,7 +63,9 @@ def read_results(paths: Sequence[Path], warn: Callable[[str], None]) -> dict[str
 
 def render(results: Mapping[str, Result]) -> Iterator[str]:
     """Yield the lines of the table, and notes on the losses that do not compare."""
-    runs, rows = list(results.values()), [list(COLUMNS)]
+    runs = list(results.values())
+    metrics = list(dict.fromkeys(metric for one in runs for metric in one.summary.final_metrics))
+    rows = [[*COLUMNS, *metrics, "validation", "settings that differ"]]
     sets = list(dict.fromkeys(one.validation_digest for one in runs if one.validation_digest))
     for name, run in results.items():
         summary = run.summary
@@ -84,6 +77,7 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
         cells = [name, ended, _workers(summary)]
         cells += [amount(summary.tokens_merged - summary.tokens_undone), seconds_text(summary.wall_seconds)]
         cells += ["-" if loss is None else f"{loss:.4f}" for loss in (best, last)]
+        cells += [metric_text(summary.final_metrics[one]) if one in summary.final_metrics else "-" for one in metrics]
         cells.append(f"set {sets.index(run.validation_digest) + 1}" if run.validation_digest else "unknown")
         first, *more = list(_differences(run, runs)) or ["" if run.settings else "unknown"]
         rows += [[*cells, first], *([""] * len(cells) + [one] for one in more)]

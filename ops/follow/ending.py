@@ -126,8 +126,15 @@ def _unfinished(status: Status) -> Situation:
     )
 
 
+def awaits_workers_validation(view: RunView) -> bool:
+    """Return whether a worker is validating, or a live site has yet to report on the final model."""
+    if view.status is not None and any(one.is_live and one.is_validating for one in view.status.learners):
+        return True
+    return any(site.num_live and site.validation and not site.is_final for site in view.sites)
+
+
 def _finishing(view: RunView, status: Status, seconds: float) -> Finishing:
-    is_validating = any(site.num_live and site.validation and not site.is_final for site in view.sites)
+    is_validating = awaits_workers_validation(view)
     is_validating |= _has_evaluator(view.events, status) and not _is_validated(view.events, status)
     has_workers = any(one.is_live for one in status.learners)
     return Finishing(seconds, has_workers, LEAVE_SECONDS, is_validating, VALIDATION_SECONDS)

@@ -18,6 +18,7 @@ from isles.ops.follow.kept_results import better_than_last, displaced_best_warni
 from isles.ops.follow.live import Display, ProgressView
 from isles.ops.follow.outcome import End, Finalized
 from isles.ops.follow.summary import Summary, summarise
+from isles.ops.format import metric_text
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.health import place_text
 from isles.ops.monitor.status_poller import StatusPoller
@@ -25,7 +26,7 @@ from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.errors import UsageError
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
-from isles.proto.observability.validation import coverage_text, examples_of
+from isles.proto.observability.validation import NAME_PREFIX, coverage_text, examples_of, values_in
 from isles.proto.run.manifest import Manifest, summarize_roles
 from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import Clock
@@ -226,7 +227,9 @@ class Follower:
             if report.unix >= began_unix and not report.site:  # older reports belong to earlier starts
                 when = "" if any(report.versions.values()) else " before training"
                 when = coverage_text(examples_of(report)) + when
-                self.view.note(now, f"{report.name.replace('_', ' ')} {report.value:.4f}{when}")
+                values = {name.removeprefix(NAME_PREFIX): value for name, value in values_in(report).items()}
+                text = ", ".join(f"{name} {metric_text(value)}" for name, value in values.items())
+                self.view.note(now, f"validation {text}{when}")
 
     def _departure_text(self, learner: str) -> str:
         """Describe a learner that is no longer live, which may simply have finished."""

@@ -20,11 +20,12 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from isles.ops.follow.summary_text import loss_unit
+from isles.ops.follow.summary_text import change_text, loss_unit
 from isles.ops.format import (
     amount,
     counted,
     make_table,
+    metric_text,
     percent,
     rate,
     seconds_text,
@@ -40,6 +41,7 @@ from isles.ops.terminal.alerts import SHOWN_MAX, finding_label, finding_lines
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.ops.terminal.status import COLUMNS, STYLES
 from isles.proto.messages import RelayInfo, Status
+from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.proto.run.record import Budget
 from isles.workers.trainer.tasks.base import BUILT_IN
 
@@ -51,6 +53,7 @@ REPEAT_SECONDS: Final = 60.0
 """While a run starts or ends, a line is printed this soon if it has changed, and this late if it has not."""
 EVENTS_SHOWN: Final = 5
 HOSTS_SHOWN: Final = 8
+METRICS_SHOWN: Final = 3
 EVENTS_KEPT: Final = 256
 """Enough for all events between two updates, even if every process of a large run dies at once."""
 LABEL_WIDTH: Final = len("validation loss")
@@ -335,6 +338,7 @@ def progress_line(view: ProgressView, now: float) -> str:
         parts.append(f"training loss {view.train_loss:.3f}")
     if len(points := view.curve.points) > 1:
         parts.append(f"validation loss {points[0].value:.3f} -> {view.curve.last:.3f}")
+    parts += [f"{name} {text}" for name, text in _other_metrics(view)]
     if (left := view.seconds_left) is not None and not view.is_stale(now):
         parts.append(f"{seconds_text(left)} left")
     if view.is_stale(now):
@@ -515,7 +519,17 @@ def _metrics(view: ProgressView, status: Status) -> RenderableType:
         grid.add_row("training loss", Text.assemble((f"{view.train_loss:.3f}  ", "bold"), (curve, "cyan")))
     if view.curve.points:
         grid.add_row("validation loss", _validation_loss(view))
+    for name, text in _other_metrics(view):
+        grid.add_row(Text(name), text)
     return grid
+
+
+def _other_metrics(view: ProgressView) -> list[tuple[str, str]]:
+    """Return the name and text of a script's first validation metrics, or of the sites' means."""
+    texts = [(name, change_text(metric, "->")) for name, metric in view.curve.metrics.items()]
+    if view.run is not None and (mean := view.run.site_mean) is not None:
+        texts = [(f"sites' {name}", metric_text(one)) for name, one in mean.metrics.items() if name != EXAMPLES_METRIC]
+    return texts[:METRICS_SHOWN]
 
 
 def _validation_loss(view: ProgressView) -> Text:

@@ -7,12 +7,13 @@ from typing import Any, Final, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict
 
-from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.monitor.loss_curve import LossCurve, Metric
 from isles.ops.monitor.rounds import rounds_view, worker_shares
 from isles.ops.monitor.sites import site_mean, site_views
 from isles.ops.monitor.view import RoundsView, SiteMean, SiteView, WorkerShare
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.proto.messages import LOSS_METRIC, BestValidation, EarlyStop, RelayInfo, Status
+from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord, Scalar
 
@@ -90,6 +91,8 @@ class Summary(BaseModel):
     """Accuracy of the same parameters, for classification tasks."""
     val_examples_last: int | None = None
     """Examples that these two figures cover. None if the task does not say."""
+    val_metrics: dict[str, Metric] = {}
+    """A script's validation metrics other than the loss."""
     validation_digest: str | None = None
     """Runs with the same digest have losses that compare. None for private data, or if unknown."""
     best: BestValidation | None = None
@@ -142,6 +145,13 @@ class Summary(BaseModel):
     def site_loss(self) -> float | None:
         """The weighted mean of the sites' last losses."""
         return None if self.site_mean is None else self.site_mean.metrics.get(LOSS_METRIC)
+
+    @property
+    def final_metrics(self) -> dict[str, float | None]:
+        """The metrics other than the loss: a script's for the final parameters, or the means of the sites' last."""
+        means = {} if self.site_mean is None else self.site_mean.metrics
+        own = {name: one.last for name, one in self.val_metrics.items() if round(one.tokens) >= self.tokens_merged}
+        return own | {name: value for name, value in means.items() if name not in (LOSS_METRIC, EXAMPLES_METRIC)}
 
     @property
     def is_validated(self) -> bool:
@@ -202,7 +212,7 @@ def summarise(
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
     own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
     own |= {"val_loss_first": curve.first, "val_loss_last": curve.last, "val_accuracy_last": curve.accuracy}
-    own |= {"val_examples_last": curve.num_examples, "validation_digest": curve.digest}
+    own |= {"val_examples_last": curve.num_examples, "validation_digest": curve.digest, "val_metrics": curve.metrics}
     summary = Summary(**own, **({} if status is None else _broker_fields(status, num_fragments)))
     if has_lost_evaluator and not summary.is_validated:
         return summary.model_copy(update=dict.fromkeys(("val_loss_last", "val_accuracy_last", "val_examples_last")))

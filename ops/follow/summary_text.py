@@ -10,7 +10,8 @@ from rich.table import Table
 from rich.text import Text
 
 from isles.ops.follow.summary import RelayLink, Summary
-from isles.ops.format import amount, bytes_text, counted, percent, seconds_text, sparkline
+from isles.ops.format import amount, bytes_text, counted, metric_text, percent, seconds_text, sparkline
+from isles.ops.monitor.loss_curve import Metric
 from isles.ops.monitor.sync_text import describe_rounds, describe_shares
 from isles.ops.terminal.sites import render_sites
 from isles.proto.observability.validation import coverage_text
@@ -51,23 +52,7 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
         where = f"at {amount(kept.tokens)} {unit}" if kept.round else "before training"
         best_loss = (f"{kept.validation_loss:.3f}", "bold")
         grid.add_row("  best loss", Text.assemble(best_loss, f" {where}; that model was kept, and the last is worse"))
-    if summary.val_loss_last is not None:
-        first = "unknown" if summary.val_loss_first is None else f"{summary.val_loss_first:.3f}"
-        loss = Text.assemble(
-            f"{first} → ",
-            (f"{summary.val_loss_last:.3f}", "bold"),
-            f"{loss_unit(summary.task, summary.val_accuracy_last)}{coverage_text(summary.val_examples_last)}  ",
-        )
-        loss.append(sparkline([loss.value for loss in summary.losses], SPARK_WIDTH), style="cyan")
-        grid.add_row("  validation loss", loss)
-        measured = summary.losses[-1].tokens if summary.losses else 0.0
-        if not summary.is_validated:  # a loss that is not finite is only logged
-            text = f"measured at {amount(measured)} tokens; the last parameters have none: see the evaluator's log"
-            grid.add_row("", Text(text, style="yellow"))
-    elif summary.losses:
-        last = summary.losses[-1]
-        text = f"unknown for the final model; it was {last.value:.3f} at {amount(last.tokens)} tokens"
-        grid.add_row("  validation loss", Text(text, style="yellow"))
+    _add_validation(grid, summary, unit)
     if kept is None and (best := summary.best) is not None and summary.early_stop is not None:
         grid.add_row("  best loss", f"{best.loss:.3f} at {amount(best.tokens)} {unit}")
     if summary.train_loss_last is not None:
@@ -97,6 +82,30 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
     return grid
 
 
+def _add_validation(grid: Table, summary: Summary, unit: str) -> None:
+    if summary.val_loss_last is not None:
+        first = "unknown" if summary.val_loss_first is None else f"{summary.val_loss_first:.3f}"
+        loss = Text.assemble(
+            f"{first} → ",
+            (f"{summary.val_loss_last:.3f}", "bold"),
+            f"{loss_unit(summary.task, summary.val_accuracy_last)}{coverage_text(summary.val_examples_last)}  ",
+        )
+        loss.append(sparkline([loss.value for loss in summary.losses], SPARK_WIDTH), style="cyan")
+        grid.add_row("  validation loss", loss)
+        measured = summary.losses[-1].tokens if summary.losses else 0.0
+        if not summary.is_validated:  # a loss that is not finite is only logged
+            remedy = "see the evaluator's log" if summary.task else "validate after load_final_weights()"
+            text = f"measured at {amount(measured)} tokens; the last parameters have none: {remedy}"
+            grid.add_row("", Text(text, style="yellow"))
+    elif summary.losses:
+        last = summary.losses[-1]
+        text = f"unknown for the final model; it was {last.value:.3f} at {amount(last.tokens)} tokens"
+        grid.add_row("  validation loss", Text(text, style="yellow"))
+    for name, metric in summary.val_metrics.items():
+        when = "" if name in summary.final_metrics else f" at {amount(metric.tokens)} {unit}, not for the final model"
+        grid.add_row(Text(f"  {name}"), Text.assemble(change_text(metric, "→"), (when, "yellow")))
+
+
 def _add_work(grid: Table, summary: Summary) -> None:
     for part in (*describe_shares(summary.workers), *describe_rounds(summary.rounds)):
         grid.add_row(f"  {part.name}", Text(f"{part.value} ({part.mode})"))
@@ -121,6 +130,11 @@ def _restarts(summary: Summary) -> str:
 def _link(relay: RelayLink) -> str:
     waiting = f", {relay.num_waiting} not forwarded" if relay.num_waiting else ""
     return f"{relay.relay} carried {bytes_text(relay.bytes_up)} up, {bytes_text(relay.bytes_down)} down{waiting}"
+
+
+def change_text(metric: Metric, arrow: str) -> str:
+    """Give a metric's last value, after its first if that differs."""
+    return f" {arrow} ".join(map(metric_text, dict.fromkeys((metric.first, metric.last))))
 
 
 def loss_unit(task: str, accuracy: float | None = None) -> str:

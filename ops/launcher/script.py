@@ -9,7 +9,6 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
-from isles.brokers.settings import BrokerSettings
 from isles.ops.launcher.gpus import GPU_VARIABLE, visible_gpus
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings
@@ -17,7 +16,6 @@ from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.errors import ConfigError
 from isles.proto.rules.automatic import automatic_keys
-from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
 from isles.workers.trainer.training.run_task import RECORD_KEYS
 
@@ -45,15 +43,9 @@ class WorkerScript:
     """Worker -> its environment variables."""
     settings: Mapping[str, Any]
     """The shared settings among them, by dotted key."""
-    patience: int = 0
 
     def conflict(self, record: RunRecord) -> str:
         """Describe a setting that cannot hold in the run that the script created; empty if there is none."""
-        if self.patience and PRIVATE_SITES not in record.features:
-            return (
-                "--early-stopping-patience needs a validation loss, which a script reports only with private data. "
-                "Pass --early-stopping-patience 0, and stop in the script, as with transformers' EarlyStoppingCallback"
-            )
         difference = record.first_difference({RECORD_KEYS.get(key, key): value for key, value in self.settings.items()})
         return f"the script's arguments to Learner override a setting of `isles up`: {difference}" if difference else ""
 
@@ -142,8 +134,7 @@ def plan_script(
         if gpus:
             places = (number * up.ranks + rank for rank in range(min(up.ranks, len(gpus))))
             variables[worker][GPU_VARIABLE] = ",".join(gpus[place % len(gpus)] for place in places)
-    patience = config.section("broker", BrokerSettings).early_stopping_patience
-    return WorkerScript(command, variables, shared, patience or 0)
+    return WorkerScript(command, variables, shared)
 
 
 def _shared_settings(config: Config) -> dict[str, Any]:

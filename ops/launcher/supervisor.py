@@ -9,6 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, Self
 
+from isles.ops.follow.ending import awaits_workers_validation
 from isles.ops.follow.event_command import HANGUP_SIGNALS
 from isles.ops.follow.follower import Follower
 from isles.ops.follow.live import warning_line
@@ -220,11 +221,14 @@ class Supervisor:
         if status is None:
             return []
         is_live = {learner.learner: learner.is_live for learner in status.learners}
+        if self._processes.script and not status.sites and status.run_state and status.run_state.final_versions:
+            # A script stays connected in case it validates the final model, and may take as long as it needs.
+            drained = {learner.learner for learner in status.learners if learner.is_draining}
+            is_live |= dict.fromkeys(drained & self._policy.children.keys(), False)
         activities = status.telemetry.learners if status.telemetry else ()
         work = {known.learner: known.contributed_unix or 0.0 for known in activities}  # steps may all have been NaN
         if points := self._poller.curve.points:
             work["evaluator"] = points[-1].tokens
-        sites = self._poller.view.sites if self._poller.view else ()
         observed = Observed(
             status.progress,
             status.totals.rounds_committed,
@@ -233,7 +237,7 @@ class Supervisor:
             automatic_cycle_seconds(status),
             work,
             sites_awaited=status.sites_awaited,
-            is_validating=any(site.num_live and site.validation and not site.is_final for site in sites),
+            is_validating=self._poller.view is not None and awaits_workers_validation(self._poller.view),
             steps={learner.learner: learner.steps for learner in status.learners},
             not_finite=frozenset(alert.subject for alert in status.warnings if alert.name == "learner.not_finite"),
         )

@@ -7,10 +7,18 @@ of any length evenly.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Final, NamedTuple, Self
 
-from isles.proto.messages import ReportInfo
-from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, examples_digest_of, examples_of
+from isles.proto.messages import METRICS_MAX, ReportInfo
+from isles.proto.observability.validation import (
+    LOSS_NAME,
+    NAME_PREFIX,
+    SITE_REPORT_NAME,
+    examples_digest_of,
+    examples_of,
+    values_in,
+)
 
 ACCURACY_NAME: Final = "validation_accuracy"
 POINTS_MAX: Final = 512
@@ -22,6 +30,16 @@ class Point(NamedTuple):
 
     tokens: float
     value: float
+
+
+@dataclass(frozen=True)
+class Metric:
+    """A script's validation metric. Whether higher or lower is better is unknown. None stands for NaN."""
+
+    first: float | None
+    last: float | None
+    tokens: float
+    """The merged tokens of the model that `last` describes."""
 
 
 class LossCurve:
@@ -40,6 +58,8 @@ class LossCurve:
         """Their digest, if known."""
         self.accuracy: float | None = None
         """Last reported accuracy, for classification tasks."""
+        self.metrics: dict[str, Metric] = {}
+        """A script's other metrics, by its names."""
         self._newest = -1
         """Sum of the fragment versions of the newest parameters."""
         self._kept: list[Point] = []
@@ -56,14 +76,17 @@ class LossCurve:
         return curve
 
     def take(self, reports: Iterable[ReportInfo]) -> None:
-        """Add new loss and accuracy reports, ignoring other metrics."""
-        for report in sorted(reports, key=lambda one: one.seq):
-            if report.name in (LOSS_NAME, NOT_FINITE_NAME):
-                self.is_not_finite = report.name == NOT_FINITE_NAME
-            if report.name == LOSS_NAME:
-                self._add(report)
-            elif report.name == ACCURACY_NAME:
+        """Add new reports, ignoring the sites and an evaluator's further metrics."""
+        for report in sorted((one for one in reports if not one.site), key=lambda one: one.seq):
+            values = values_in(report)
+            if LOSS_NAME in values:
+                self.is_not_finite = values.pop(LOSS_NAME) is None
+                if not self.is_not_finite:
+                    self._add(report)
+            if report.name == ACCURACY_NAME:
                 self.accuracy = report.value
+            for name, value in values.items() if report.name == SITE_REPORT_NAME else ():
+                self._add_metric(name.removeprefix(NAME_PREFIX), value, report.tokens)
 
     @property
     def points(self) -> list[Point]:
@@ -71,6 +94,10 @@ class LossCurve:
         if self._end is None or (self._num_taken - 1) % self._every == 0:
             return list(self._kept)
         return [*self._kept, self._end]
+
+    def _add_metric(self, name: str, value: float | None, tokens: float) -> None:
+        if (earlier := self.metrics.get(name)) or len(self.metrics) < METRICS_MAX:
+            self.metrics[name] = Metric(earlier.first if earlier else value, value, tokens)
 
     def _add(self, report: ReportInfo) -> None:
         newest = sum(report.versions.values())

@@ -193,7 +193,7 @@ class History:
     metrics: Mapping[str, Series] = field(default_factory=dict)
     """Custom metrics, averaged over the learners."""
     evaluations: Mapping[str, Series] = field(default_factory=dict)
-    """The evaluator's other metrics, such as `validation_accuracy`."""
+    """The other metrics of the evaluator or the script, such as `validation_accuracy`."""
     sites: Mapping[str, Series] = field(default_factory=dict)
     """The sites' validation metrics, as `SITE/METRIC`."""
     site_means: Mapping[str, Series] = field(default_factory=dict)

@@ -43,7 +43,7 @@ from isles.proto.messages import (
     Telemetry,
     TimelineEntry,
 )
-from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, LossTrend
+from isles.proto.observability.validation import LOSS_NAME, LossTrend, values_in
 from isles.proto.run.record import Rollback
 
 GONE_SECONDS: Final = 900.0
@@ -101,14 +101,14 @@ class ViewBuilder:
         self.reports = (*self.reports, *reports)[-REPORTS_MAX:]
         self.losses.take(reports)
         self._trend.take(reports)
-        for report in (one for one in reports if one.name != NOT_FINITE_NAME):
+        for report in reports:
+            self._history = None
             if report.site:
                 self._site_curves.add(report, sites)
-                self._history = None
-            elif report.name in self._evaluations or len(self._evaluations) < METRICS_MAX:
-                series = self._evaluations.setdefault(report.name, ThinnedSeries())
-                series.add(Point(report.unix, report.tokens, report.value))
-                self._history = None
+                continue
+            for name, value in values_in(report).items():
+                if value is not None and (name in self._evaluations or len(self._evaluations) < METRICS_MAX):
+                    self._evaluations.setdefault(name, ThinnedSeries()).add(Point(report.unix, report.tokens, value))
 
     def build(self, status: Status, *, is_live: bool = True) -> RunView:
         """Build the view at the time of `status`, whose own reports, samples and events have been added."""

@@ -17,6 +17,7 @@ from isles.ops.format import (
     bytes_text,
     counted,
     make_table,
+    metric_text,
     percent,
     printable,
     rate,
@@ -30,7 +31,7 @@ from isles.ops.terminal.alerts import finding_label
 from isles.ops.terminal.sites import mean_text, render_sites
 from isles.proto.messages import LOSS_METRIC, RelayInfo, Status
 from isles.proto.observability.data_metrics import SOURCE_METRIC
-from isles.proto.observability.validation import NOT_FINITE_NAME, coverage_text, examples_of
+from isles.proto.observability.validation import NOT_FINITE_NAME, coverage_text, examples_of, values_in
 from isles.proto.rules.automatic import SCALE_METRIC
 from isles.proto.runtime.advice import advised
 
@@ -112,7 +113,8 @@ def render(view: RunView) -> list[RenderableType]:
     for report in [one for one in status.reports if one.name != NOT_FINITE_NAME and not one.site][-METRICS_SHOWN:]:
         age = f", {seconds_text(max(0.0, view.unix - report.unix))} ago" if view.is_live else ""
         where = f"at {amount(report.tokens)} tokens, by {report.reporter}"
-        parts.append(_plain(f"{report.name} {report.value:.4f}{coverage_text(examples_of(report))} {where}{age}"))
+        values = ", ".join(f"{name} {metric_text(value)}" for name, value in values_in(report).items())
+        parts.append(_plain(f"{values}{coverage_text(examples_of(report))} {where}{age}"))
     if view.events:
         parts += ["", *map(_event, view.events[-EVENTS_SHOWN:])]
     return parts

@@ -10,14 +10,16 @@ from isles.proto.messages import LOSS_METRIC, EarlyStop, ReportInfo
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.quantities import counted
 
-LOSS_NAME: Final = "validation_loss"
+NAME_PREFIX: Final = "validation_"
+"""Precedes the name of a metric in reports and curves."""
+LOSS_NAME: Final = NAME_PREFIX + LOSS_METRIC
 """Name of the validation loss in reports."""
 NOT_FINITE_NAME: Final = "validation_not_finite"
 """Reported with the value 1 instead of a loss that is NaN or infinite, which a message cannot carry."""
 SITE_REPORT_NAME: Final = "site_validation"
-"""Name of a site's report, which holds all metrics of one validation."""
+"""Name of a worker's report, which holds all metrics of one validation."""
 EVALUATOR: Final = ""
-"""The site name in an evaluator's reports."""
+"""The site name in reports on shared data, which come from an evaluator or a script."""
 EXAMPLES_METRIC: Final = "num_examples"
 """In the `metrics` of an evaluator's or a site's report: the number of examples that its values cover."""
 DIGEST_METRIC: Final = "examples_digest"
@@ -30,16 +32,22 @@ GAIN_FRACTION: Final = 0.05
 """It must also give back this fraction of the gain since the first loss, because a loss near 0 varies widely."""
 
 
+def values_in(report: ReportInfo) -> dict[str, float | None]:
+    """Return what a report measures, by names such as `LOSS_NAME`. None stands for NaN."""
+    if report.name == SITE_REPORT_NAME:
+        return {NAME_PREFIX + name: value for name, value in report.metrics.items() if name != EXAMPLES_METRIC}
+    return {LOSS_NAME: None} if report.name == NOT_FINITE_NAME else {report.name: report.value}
+
+
 def losses_in(report: ReportInfo) -> dict[str, float | None]:
     """Return the site or `EVALUATOR` with its validation loss, if the report has one. None stands for NaN."""
-    if report.name in (LOSS_NAME, NOT_FINITE_NAME):
-        return {EVALUATOR: report.value if report.name == LOSS_NAME else None}
-    return {report.site: report.metrics[LOSS_METRIC]} if report.site and LOSS_METRIC in report.metrics else {}
+    values = values_in(report)
+    return {report.site: values[LOSS_NAME]} if LOSS_NAME in values else {}
 
 
 def examples_of(report: ReportInfo) -> int | None:
     """Return the number of examples that a reported value covers, if it is known."""
-    return int(report.metrics.get(EXAMPLES_METRIC) or 0) or None
+    return max(0, int(report.metrics.get(EXAMPLES_METRIC) or 0)) or None
 
 
 def examples_digest_of(report: ReportInfo) -> str | None:
@@ -83,10 +91,10 @@ class LossTrend:
     """The round of the last rollback point before the best loss, if the broker has named it."""
 
     def take(self, reports: Iterable[ReportInfo]) -> None:
-        """Add reports in their order, ignoring other metrics and undone results."""
+        """Add reports in their order, ignoring other metrics, sites and undone results."""
         for report in reports:
-            if report.name in (LOSS_NAME, NOT_FINITE_NAME) and not report.is_undone:
-                self.add(report.value if report.name == LOSS_NAME else None, report.tokens)
+            if EVALUATOR in (losses := losses_in(report)) and not report.is_undone:
+                self.add(losses[EVALUATOR], report.tokens)
 
     def add(self, loss: float | None, tokens: float) -> None:
         """Add the newest loss. None stands for one that is not finite."""

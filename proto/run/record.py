@@ -739,6 +739,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         return PRIVATE_SITES in self.features or bool(self.task_settings.get("private_data"))
 
     @property
+    def shares_validation(self) -> bool:
+        """Whether any worker's validation counts for the whole run. A run with a task has an evaluator for that."""
+        return not self.task and not self.has_private_data
+
+    @property
     def every_sync(self) -> tuple[SyncSettings, ...]:
         """Sync settings of all settings epochs, oldest first."""
         return (*self.past_sync, self.sync)

@@ -142,7 +142,7 @@ class FrameworkSession:
         self._schedule: RunSchedule | None = None
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
-        self._can_validate = PRIVATE_SITES in learner.record.features
+        self._can_validate = PRIVATE_SITES in learner.record.features or learner.record.shares_validation
         try:
             recorded = learner.record.task_settings
             self.tokens_per_example = 0 if script.data is None else int(recorded.get(EXAMPLE_TOKENS) or 0)
@@ -180,7 +180,7 @@ class FrameworkSession:
         self._generators.reseed(derive, learner.data_rank, divides_torch=True)
 
     def begin_validation(self) -> None:
-        """Let the framework's next evaluation see the global model, if the run has sites. End it with `validation`."""
+        """Let the framework's next evaluation see the global model, if the run counts it. End it with `validation`."""
         if self._can_validate:
             self.validation.begin()
 

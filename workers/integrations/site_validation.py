@@ -1,4 +1,4 @@
-"""Turn a framework's own evaluation into a site's validation of the global model."""
+"""Turn a framework's own evaluation into a validation of the global model."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 from isles.workers.learner import Learner
 
 PREFIX: Final = re.compile(r"^(eval|val|valid|validation)[_/]")
-"""Removed from metric names, so that `eval_loss` and `val/loss` are both a site's `loss`."""
+"""Removed from metric names, so that `eval_loss` and `val/loss` are both `loss`."""
 
 
 class CallbackValidation:

@@ -484,9 +484,9 @@ class Learner:
         memory, and return bit for bit. Tensors that are not synchronised stay as they are. With several ranks, enter it
         on all of them; their metrics are averaged.
 
-        The block gets an empty dict for up to 34 numbers or one-element tensors. In a run with private data, they
-        are sent to the broker under this site's name, unless `privacy` withholds them. Sites are ranked by `loss`.
-        `num_examples` is shown as the number of rows that the metrics cover.
+        The block gets an empty dict for up to 34 numbers or one-element tensors, with any names. They count for the run
+        or, with private data, for this site, unless `privacy` withholds them. Only `loss` is judged, as by early
+        stopping, and lower is better. `num_examples` is shown as the number of rows that the metrics cover.
 
         Example:
             Call `model.eval()` and `torch.no_grad()` as usual:
@@ -632,12 +632,13 @@ class Learner:
 
     @property
     def is_validation_due(self) -> bool:
-        """Whether to enter `validation` now, so that all sites validate about the same versions.
+        """Whether to enter `validation` now. With private data, all sites then validate about the same versions.
 
         It becomes true at the start, after each quarter of the budget, and in between as often as 5% of the time
         allows. With patience or `--save-best`, it also does so after each epoch or tenth of the budget.
-        It is false while another worker of this site validates for it.
+        It is false while another worker validates for the run or, with private data, for this site.
         """
+        self._options.asks_for_validation = not self._options.private_data
         return self._session.view.is_validation_due
 
     @property

@@ -66,17 +66,18 @@ def test_a_second_worker_of_a_site_validates_only_when_the_first_has_left(cluste
         ("LightningScript", {"check_val_every_n_epoch": 1}, "steps"),
     ],
 )
-def test_a_callback_reports_its_evaluation_of_the_final_model(cluster, tmp_path, kind, arguments, name):
+@pytest.mark.parametrize("is_private", [True, False])
+def test_a_callback_reports_its_evaluation_of_the_final_model(cluster, tmp_path, kind, arguments, name, is_private):
     from support import framework_scripts
 
     cluster.start_outer()
-    getattr(framework_scripts, kind)(tmp_path, cluster, private_data=True, budget=Budget(tokens=300)).train(
+    getattr(framework_scripts, kind)(tmp_path, cluster, private_data=is_private, budget=Budget(tokens=300)).train(
         steps=1000, **arguments
     )
     status = cluster.status()
-    [site] = status.sites
-    assert site.validation.versions == dict(enumerate(status.run_state.final_versions))
-    assert list(site.validation.metrics) == [name]
+    [last] = [site.validation for site in status.sites] if is_private else status.reports[-1:]
+    assert last.versions == dict(enumerate(status.run_state.final_versions))
+    assert list(last.metrics) == [name]
     assert len(status.reports) >= 2
 
 

@@ -50,7 +50,7 @@ def test_a_step_in_the_block_is_refused_and_the_own_model_returns(cluster):
         cluster.start_outer()
 
 
-def test_the_final_weights_are_validated_and_a_run_without_sites_gets_no_report(cluster):
+def test_the_final_weights_are_validated_and_count_for_the_run(cluster):
     cluster.start_outer()
     log = ListLogger()
     with cluster.make(budget=Budget(tokens=200), log=log) as toy:
@@ -65,6 +65,26 @@ def test_the_final_weights_are_validated_and_a_run_without_sites_gets_no_report(
     [validated] = logged(log, "site.validated")
     assert validated["metrics"] == {"loss": 0.5, "ratio": None}
     assert validated["versions"] == {head.fragment: head.version for head in status.fragments}
-    assert (len(logged(log, "metric.dropped")), len(logged(log, "validation.unreported"))) == (2, 1)
-    assert not status.reports
-    assert not logged(log, "message.refused"), "the broker refuses a report, so none was sent"
+    assert (len(logged(log, "metric.dropped")), len(logged(log, "validation.unreported"))) == (2, 0)
+    assert [(report.metrics, report.versions) for report in status.reports] == [
+        (validated["metrics"], validated["versions"])
+    ]
+    assert status.best.loss == 0.5
+
+
+def test_a_learner_with_private_data_sends_no_validation_to_a_run_with_shared_data(cluster):
+    log = ListLogger()
+    with cluster.make("us-0"), cluster.make("eu-0", private_data=True, log=log) as toy:
+        assert toy.learner.is_validation_due
+        with toy.learner.validation() as metrics:
+            metrics["loss"] = 0.5
+    assert logged(log, "validation.unreported")
+    assert not cluster.status().reports
+
+
+def test_the_second_learner_validates_only_after_the_first_has_gone(cluster):
+    cluster.start_outer()
+    with cluster.make("us-0") as first, cluster.make("eu-0") as second:
+        assert (first.learner.is_validation_due, second.learner.is_validation_due) == (True, False)
+        first.learner.drain()
+        second.train_until(lambda: second.learner.is_validation_due)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -376,8 +377,10 @@ class LocalSession(LearnerSession):
         self._log.info("learner.drained", learner=self.label, **fields)
         self.has_left = True
         parts.own_progress.thread.release()
-        self._is_lingering = is_final and parts.validation.has_sites
-        if not self._is_lingering:
+        self._is_lingering = is_final and parts.validation.is_reported
+        if self._is_lingering:  # for a script that never calls `close`
+            atexit.register(parts.comm_thread.stop, leave_seconds=LEAVE_SECONDS)
+        else:
             parts.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
         if is_final_wanted:
             if machine.is_drained:
@@ -443,6 +446,7 @@ class LocalSession(LearnerSession):
             finally:  # even after an interrupt, or heartbeats would keep the lease alive
                 was_lingering, self._is_lingering = self._is_lingering, False
                 parts.comm_thread.stop(leave_seconds=LEAVE_SECONDS if was_lingering else 0.0)
+                atexit.unregister(parts.comm_thread.stop)
             parts.checkpoints.wait()
         if self._options.privacy is not None:
             self._options.privacy.close()

@@ -76,6 +76,8 @@ class Options:
     """The fingerprints of the script's schedule."""
     is_resumed_by_script: bool = False
     """Set by a callback whose framework has loaded its own checkpoint, and with it the local tensors."""
+    asks_for_validation: bool = False
+    """Set once the loop has read `is_validation_due`."""
     planned_steps: StepCount | None = None
     """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
 

@@ -57,7 +57,7 @@ class OwnProgress:
         self.thread = ThreadUse()
         self._unpaced = Counters()
         self._short_run = ShortRunWatch(options.planned_steps)
-        self._optimizers = options.optimizers
+        self._options = options
         self._clock = options.clock
         self._privacy = options.privacy
         self._machine = machine
@@ -144,6 +144,7 @@ class OwnProgress:
             peak_rate=self.peak_rate,
             scale_max=min(self.scale_max, LEARNERS_MAX),
             is_drained=self.is_drained,
+            offers_validation=self._options.asks_for_validation or not progress.steps,
             is_not_finite=self._faults.non_finite.is_failing and not self._machine.sync.is_deterministic,
             checkpoint_error=self.checkpoint_error,
             examples_repeated=self.examples_repeated,

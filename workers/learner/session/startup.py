@@ -165,6 +165,7 @@ class Startup:
             options.privacy.start(parts.machine.num_steps, parts.run_progress.ends_loop)
             parts.run_progress.is_site_spent = options.privacy.is_spent
         parts.comm_thread.watch.scaling = joined.welcome.scaling
+        parts.comm_thread.watch.validates_for_site = joined.welcome.validates_for_site
         parts.comm_thread.start()
         parts.executor.start()
         parts.faults.start()

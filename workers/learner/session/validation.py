@@ -1,4 +1,4 @@
-"""Validate the global model at a site: swap it into the learner's model, and report the result to the broker."""
+"""Validate the global model in a worker: swap it into the learner's model, and report the result to the broker."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ class SiteValidation:
     """One learner's validations. With several ranks it exists on the leader. Use it only on the training thread."""
 
     def __init__(self, options: Options, executor: SyncExecutor, record: RunRecord, learner: str, log: Logger) -> None:
-        self.has_sites = PRIVATE_SITES in record.features
-        """Whether the run has sites, so that its broker takes their reports."""
+        self.is_reported = PRIVATE_SITES in record.features or (record.shares_validation and not options.private_data)
+        """Whether the run takes this learner's validations."""
         self._options = options
         self._executor = executor
         self._comm_thread = executor.comm_thread
@@ -43,7 +43,7 @@ class SiteValidation:
     def is_due(self, progress: RunProgress) -> bool:
         """See `Learner.is_validation_due`."""
         self._schedule.see(progress.merged_progress, self._options.clock.now(), progress.stretch)
-        return self._schedule.is_due and self._comm_thread.watch.validates_for_site
+        return self._schedule.is_due and (self._comm_thread.watch.validates_for_site or not self.is_reported)
 
     def begin(self, progress: RunProgress, final_versions: Mapping[int, int] | None) -> None:
         """Swap the newest versions into the model, unless it holds `final_versions`."""
@@ -51,10 +51,10 @@ class SiteValidation:
         self._schedule.see(progress.merged_progress, self._begun_at, progress.stretch)
         if final_versions is not None:
             self._versions = dict(final_versions)
-            return
-        self._executor.snapshots.finish()
-        self._executor.check_model()
-        self._versions = self._executor.deltas.swap_in()
+        else:
+            self._executor.snapshots.finish()
+            self._executor.check_model()
+            self._versions = self._executor.deltas.swap_in()
         self._comm_thread.is_validating = True
 
     def end(self) -> None:
@@ -81,8 +81,11 @@ class SiteValidation:
         """Report a validation. Every validation result that leaves the site passes through here."""
         if self._options.privacy is not None and "validation" not in self._options.privacy.share:
             return
-        if not self.has_sites:
-            text = "This run has no sites, so validations stay in this process. Start a new run with private data."
+        if not self.is_reported:
+            text = (
+                "Validations stay in this process, because the run has a `task` for an evaluator, or has no site for "
+                "private data. Start a new run without `task`, or with private data."
+            )
             self._warn_once("validation.unreported", text)
             return
         report = Report(name=SITE_REPORT_NAME, value=0.0, versions=self._versions, metrics=metrics)
@@ -95,7 +98,7 @@ class SiteValidation:
         deadline = clock.now() + min(DELIVERY_SECONDS, self._options.drain_timeout_seconds)
         while comm_thread.unanswered_report is not None and comm_thread.mailbox.failure is None:
             if clock.now() >= deadline:
-                text = "The broker did not confirm this site's last validation. Start the worker again to repeat it."
+                text = "The broker did not confirm this worker's last validation. Start the worker again to repeat it."
                 self._warn_once("validation.unreported", text)
                 return
             comm_thread.mailbox.wait(SLICE_SECONDS)

@@ -49,9 +49,47 @@ def test_an_operator_cannot_report_for_a_site(join, join_as):
     assert not any(stored.site for stored in worker.ask(AskStatus()).reports)
 
 
-def test_a_run_without_sites_refuses_a_workers_report(worker):
+@pytest.fixture
+def join_shared(empty_broker, join_as, first_init, initialise):
+    """Return a function that starts a run without sites, and joins two workers."""
+
+    def start(task=""):
+        first_init.__dict__["run_record"] = first_init.run_record.model_copy(update={"task": task})
+        initialise(join_as("a", "operator", "founder"))
+        return join_as("u", "worker", "us-0"), join_as("e", "worker", "eu-0")
+
+    return start
+
+
+def test_a_run_for_an_evaluator_refuses_a_workers_report(join_shared):
+    worker, _ = join_shared(task="gpt")
     assert worker.ask(report()).code == "bad-message"
     assert not worker.ask(AskStatus()).reports
+
+
+def test_with_shared_data_each_metric_of_a_model_counts_once(join_shared):
+    first, second = join_shared()
+    first.ask(report(2.0))
+    second.ask(report(2.0001))
+    second.ask(report(metrics={"ndcg": 0.5}))
+    status = first.ask(AskStatus())
+    assert [(one.site, one.metrics) for one in status.reports] == [("", {"loss": 2.0}), ("", {"ndcg": 0.5})]
+    assert (status.best.loss, status.sites) == (2.0, ())
+
+
+@pytest.mark.parametrize("cause", ["leaves", "vanishes", "never asks"])
+def test_with_shared_data_one_worker_validates_until_it_cannot(join_shared, empty_broker, cause):
+    first, second = join_shared()
+    offer = STEPPING.changed(offers_validation=True)
+    assert [worker.ask(offer).validates_for_site for worker in (second, first)] == [False, True]
+    if cause == "vanishes":
+        for steps in (6, 7, 8):
+            empty_broker.advance(empty_broker.router.state.settings.learner_lease_seconds / 2)
+            second.ask(offer.changed(steps=steps))
+    else:
+        first.ask(Leave() if cause == "leaves" else STEPPING)
+    assert second.ask(offer).validates_for_site
+    assert cause == "leaves" or not first.ask(offer).validates_for_site
 
 
 @pytest.mark.parametrize(

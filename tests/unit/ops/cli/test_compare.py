@@ -56,6 +56,15 @@ def test_other_examples_an_early_end_and_an_outdated_loss_are_marked(compare):
     assert all(text in "".join(lines[4:]) for text in ("do not compare", "may not compare", "--cooldown 10%"))
 
 
+def test_each_metric_of_a_final_model_has_a_column(compare):
+    write("a", val_metrics={"ndcg": {"first": 0, "last": 0.25, "tokens": 900}})
+    write("b", val_metrics={"ndcg": {"first": 0, "last": 0.5, "tokens": 450}})
+    write("c", val_metrics={"error": {"first": 1, "last": 2e-6, "tokens": 900}})
+    header, *rows = compare(".")
+    assert "last loss ndcg error validation" in header
+    assert [row.partition("2.5000 ")[2] for row in rows] == ["0.2500 - set 1", "- - set 1", "- 2.000e-06 set 1"]
+
+
 def test_a_setting_is_compared_under_its_current_name(compare):
     write("old", {"sync.books": "exact", "sync.has_cues": True, "sync.horizon_versions": 64})
     write("new", {"sync.accounting": "exact", "sync.sync_requests": True, "sync.max_staleness": 8})

@@ -1,7 +1,5 @@
 """What `isles up` passes to a user's script, what it refuses, and when it restarts it."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from isles.ops.cli import main
@@ -23,7 +21,6 @@ from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
-from isles.proto.run.features import PRIVATE_SITES
 from isles.workers.learner import environment
 
 
@@ -148,13 +145,3 @@ def test_a_script_that_repeats_its_error_is_given_up_while_the_other_finishes():
         policy.handle(Tick(), 2 * now + 1)
     assert (bool(policy.children["a"].failure), policy.status) == (True, None)
     assert (policy.handle(ChildExited("b", 0), 6), policy.status) == ([Finalize()], "finished")
-
-
-@pytest.mark.parametrize(
-    ("patience", "features", "is_refused"), [(2, (), True), (2, (PRIVATE_SITES,), False), (0, (), False)]
-)
-def test_patience_is_refused_unless_the_script_reports_its_validation(tmp_path, patience, features, is_refused):
-    config, _ = variables_of(tmp_path, f"broker.early_stopping_patience={patience}")
-    script = plan_script(["true"], RunFolder(tmp_path), State(), config, None)
-    record = SimpleNamespace(features=features, first_difference=lambda _: None)
-    assert ("--early-stopping-patience 0" in script.conflict(record)) == is_refused

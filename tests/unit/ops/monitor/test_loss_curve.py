@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.ops.monitor.loss_curve import POINTS_MAX, LossCurve
+from isles.ops.monitor.loss_curve import POINTS_MAX, LossCurve, Metric
 from isles.proto.messages import ReportInfo
 
 
@@ -33,6 +33,17 @@ def test_the_last_loss_is_that_of_the_newest_versions_even_if_reported_earlier()
 def test_other_metrics_are_not_losses() -> None:
     curve = LossCurve.of([report(1, 0.5, 1, name="accuracy")])
     assert (curve.last, curve.points) == (None, [])
+
+
+def test_a_scripts_metrics_keep_their_names_and_their_first_and_last_values() -> None:
+    validations = [{"loss": 3.0, "accuracy": 10.0, "num_examples": 9}, {"loss": None, "accuracy": 85.0, "gain": None}]
+    reports = [
+        report(seq, metrics["loss"] or 0.0, seq, name="site_validation").changed(metrics=metrics)
+        for seq, metrics in enumerate(validations)
+    ]
+    curve = LossCurve.of([*reports, reports[0].changed(seq=2, site="north")])
+    assert (curve.first, curve.last, len(curve.points), curve.num_examples, curve.accuracy) == (3.0, 3.0, 1, 9, None)
+    assert curve.metrics == {"accuracy": Metric(10.0, 85.0, 100.0), "gain": Metric(None, None, 100.0)}
 
 
 @pytest.mark.long
