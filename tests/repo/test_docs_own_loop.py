@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -87,3 +88,25 @@ def test_framework_example_learns_and_finishes(address, root, tmp_path, example,
     assert result.returncode == 0, result.stderr
     assert "not the final one" not in result.stderr
     assert low <= float(result.stdout.rpartition(f"{metric} ")[2]) <= high
+
+
+@pytest.mark.long
+def test_the_recommender_learns_and_its_metric_reaches_the_results(root, tmp_path, start_together):
+    start_together(2)
+
+    def isles(*words):
+        done = subprocess.run(
+            [*ISLES, *words], check=False, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_SECONDS
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    script = [sys.executable, str(root / "examples" / "recommender" / "train.py"), "--lr", "0.05"]
+    printed = isles("up", "run", "--workers", "2", "--tokens", "300K", "--port", "0", "--", *script)
+    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+    recall = summary["val_metrics"]["recall_at_20"]
+    assert recall["first"] < 0.05 < 0.1 < recall["last"]
+    assert summary["settings"]["command.--lr"] == summary["settings"]["optimizer.lr"] == "0.05"
+    assert summary["val_loss_last"] < summary["val_loss_first"]
+    assert f"{recall['first']:.4f} → {recall['last']:.4f}" in printed
+    assert f"{recall['last']:.4f}" in isles("compare", "run")
