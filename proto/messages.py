@@ -88,6 +88,9 @@ METRICS_MAX: Final = 34
 METRIC_NAME_MAX: Final = 64
 METRIC_VALUE_MAX: Final = 1e38
 """Larger metric values count as infinite, so that sums and float32 consumers cannot overflow."""
+SCRIPT_SETTINGS_MAX: Final = 128
+SCRIPT_TEXT_MAX: Final = 200
+"""With `SCRIPT_SETTINGS_MAX`, room for a long command line with paths, in a small part of a status."""
 LOSS_METRIC: Final = "loss"
 LEARNING_RATE_METRIC: Final = "learning_rate"
 UNUSED_REASON: Final = "unused: the run had already finished. Raise its budget to train further"
@@ -126,6 +129,7 @@ MetricName = Annotated[str, Field(max_length=METRIC_NAME_MAX)]
 MetricValue = Annotated[float, Field(ge=-METRIC_VALUE_MAX, le=METRIC_VALUE_MAX)]
 Metrics = Annotated[dict[MetricName, MetricValue | None], Field(max_length=METRICS_MAX)]
 """Values by name. None stands for NaN or infinity."""
+ScriptText = Annotated[str, Field(max_length=SCRIPT_TEXT_MAX)]
 Role = Literal["worker", "outer", "evaluator", "operator", "relay"]
 RowState = Literal["pending", "merged", "rejected"]
 COUNT_MAX: Final = 2**53 - 1
@@ -1519,6 +1523,8 @@ class Report(Message):
     tokens: NotNegative = 0.0
     metrics: Metrics = {}
     """A worker's validation, or an evaluator's `num_examples`. From a worker, only this and `versions` are read."""
+    settings: Annotated[dict[ScriptText, ScriptText], Field(max_length=SCRIPT_SETTINGS_MAX)] = {}
+    """Instead of all that, once a script has joined: its arguments and its optimizers' settings, without secrets."""
 
 
 class Done(Message):
@@ -1616,6 +1622,8 @@ class Status(Versioned):
     """Set for a supervisor once the run exists."""
     name: Annotated[str, Field(max_length=64)] = ""
     """The name that Compose's NEXT_RUN gave the run, if any."""
+    script_settings: dict[ScriptText, tuple[ScriptText, ...]] = {}
+    """The values that the workers have sent in `Report.settings`. Set with `telemetry`."""
 
     @property
     def num_learners(self) -> int:

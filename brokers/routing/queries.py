@@ -11,7 +11,7 @@ from isles.brokers.base.events import (
 )
 from isles.brokers.base.replies import log, reply, respond
 from isles.brokers.base.sessions import Session
-from isles.brokers.core import ledger, retention
+from isles.brokers.core import ledger, retention, script_settings
 from isles.brokers.core.status import REPORTS_BYTES_MAX, make_status, make_store_info, with_end
 from isles.brokers.monitoring.alerts import WARNINGS_MAX
 from isles.brokers.monitoring.slow_rounds import interval_limit, round_times
@@ -87,6 +87,9 @@ def handle_ask_history(state: State, _: Session, arrival: MessageArrived, messag
 
 def handle_report(state: State, session: Session, arrival: MessageArrived, message: Report) -> list[Instruction]:
     """Handle REPORT: store a metric and notify subscribers."""
+    if session.role == "worker" and message.settings:
+        script_settings.add(state.index, message.settings)
+        return reply(arrival, Done())
     if session.role == "worker":
         return _handle_site_report(state, session, arrival, message)
     counter = f"{METRICS_COUNTER}/{session.key_name}"
@@ -179,6 +182,7 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
             telemetry=state.recorder.page(state.store, state.record, *message.telemetry_after),
             fragments=tuple(head.changed(recipe=None) for head in status.fragments),
             processes=state.processes.infos(),
+            script_settings=script_settings.read(state.index),
             outers=state.processes.outers(),
             outer_failure=_outer_failure(state),
         )

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from isles.ops.admin.export import read_description
 from isles.ops.admin.run_settings import described_settings
 from isles.ops.follow.result_folder import LOCK_FILE, ResultFolder
-from isles.ops.follow.summary import Summary
+from isles.ops.follow.summary import Summary, is_of_script
 from isles.ops.format import amount, metric_text, percent, seconds_text
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
@@ -34,6 +34,8 @@ class Result(NamedTuple):
 
     def knows(self, key: str) -> bool:
         """Whether a missing key means the default. Before 0.9.0, only the model kept some of the settings."""
+        if is_of_script(key):  # private sites send no command, and releases before 0.13.0 sent nothing
+            return key.partition(".")[0] in self.settings
         is_described = key.startswith("task.") and key.removeprefix("task.") not in INPUT_PATHS
         return key in self.settings or bool(self.summary.settings or (self.settings and is_described))
 
@@ -108,4 +110,4 @@ def _differences(run: Result, runs: Sequence[Result]) -> Iterator[str]:
     for key in filter(run.knows, sorted({key for one in peers for key in one.settings})):
         if len({one.settings.get(key) for one in peers if one.knows(key)}) > 1:
             value = str(run.settings.get(key, "default"))[: 8 if key.endswith("_digest") else None].replace("\n", ",")
-            yield f"{key.removeprefix('task.').removeprefix('run.')}={value}"
+            yield f"{key.removeprefix('task.').removeprefix('run.').removeprefix('command.')}={value}"

@@ -162,6 +162,11 @@ class Summary(BaseModel):
 _T = TypeVar("_T")
 
 
+def is_of_script(key: str) -> bool:
+    """Return whether a key of `Summary.settings` describes a script's command line or optimizers."""
+    return key.partition(".")[0] in ("command", "optimizer")
+
+
 def chosen_evenly(values: Sequence[_T], num_max: int) -> list[_T]:
     """Select at most `num_max` evenly spaced values, including the first and the last."""
     if len(values) <= num_max:
@@ -193,10 +198,11 @@ def summarise(
 
     `num_fragments` counts parameter fragments (P). An additional fragment in the status holds buffers.
     """
+    of_script = {key: ", ".join(values) for key, values in status.script_settings.items()} if status else {}
     own: dict[str, Any] = {
         "status": ended,
         "text": text,
-        "settings": settings or {},
+        "settings": {**{key: one for key, one in of_script.items() if is_of_script(key)}, **(settings or {})},
         "warnings": tuple(warnings),
         "wall_seconds": round(wall_seconds, 3),
         "starts": starts,

@@ -6,7 +6,7 @@ import sqlite3
 from pathlib import Path
 from typing import Final
 
-from isles.brokers.core import ledger
+from isles.brokers.core import ledger, script_settings
 from isles.brokers.core.ending import stored_end
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.rollback_points import with_point_round
@@ -75,6 +75,7 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> Ru
         num_pending=index.num_pending(),
         totals=totals,
         sites=sites,
+        script_settings=script_settings.read(index),
         sync=None if record is None else make_sync_info(record, heads),
         rollback=None if record is None else record.last_rollback,
         best=with_point_round(index, record, validations.best),

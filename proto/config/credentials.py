@@ -26,6 +26,8 @@ _SECRET_SETTING: Final = re.compile(
     re.IGNORECASE | re.VERBOSE,
 )
 """Matches NAME=VALUE. Narrower than the others, because a false match refuses a setting or loses its value."""
+_SECRET_ARGUMENT: Final = re.compile(r"(?:^|_)(?:KEY|PASS|PASSWD|PWD|AUTH|AUTHORIZATION|CREDENTIALS?)$|APIKEY")
+_IN_ARGUMENT: Final = re.compile(r"(?<=://)[^\s/]*(?=@)|(?=[A-Za-z]*\d)[A-Za-z0-9]{20,}")
 SECRET_LENGTH_MIN: Final = 8
 """A shorter value, such as `1` or `true`, is a switch."""
 
@@ -70,3 +72,16 @@ def redact_all(text: str, environment: Mapping[str, str]) -> str:
         if len(environment[name]) >= SECRET_LENGTH_MIN:
             text = text.replace(environment[name], REDACTED)
     return _TOKEN.sub(REDACTED, redact(text))
+
+
+def is_secret_argument(text: str) -> bool:
+    """Return whether an argument, as NAME=VALUE, may hold a secret. A false match only hides it from a comparison."""
+    if _SECRET_SETTING.search(text):
+        return True
+    words = re.findall(r"\w+", text.upper().replace("-", "_"))
+    return any(is_secret_name(word) or _SECRET_ARGUMENT.search(word) for word in words)
+
+
+def redact_argument(text: str, environment: Mapping[str, str]) -> str:
+    """Do what `redact_all` does, and also replace the user in any URL, and long runs of letters and digits."""
+    return _IN_ARGUMENT.sub(REDACTED, redact_all(text, environment))

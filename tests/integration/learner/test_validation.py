@@ -8,6 +8,7 @@ from torch import nn
 
 from isles import Budget
 from isles.proto.errors import UsageError
+from isles.proto.messages import AskStatus
 from isles.proto.observability.logs import ListLogger
 
 pytestmark = pytest.mark.long
@@ -80,6 +81,17 @@ def test_a_learner_with_private_data_sends_no_validation_to_a_run_with_shared_da
             metrics["loss"] = 0.5
     assert logged(log, "validation.unreported")
     assert not cluster.status().reports
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_no_learner_of_a_private_run_sends_its_arguments(cluster, monkeypatch, is_private):
+    monkeypatch.setattr("sys.argv", ["train.py", "--data", "patients.csv"])
+    cluster.start_outer()
+    with cluster.make("us-0", private_data=is_private), cluster.make("eu-0") as toy:
+        toy.train_to(1)
+    settings = cluster.ask(AskStatus(telemetry_after=(0, 0))).script_settings
+    assert settings["optimizer.lr"] == ("0.01",)
+    assert ("patients" in str(settings)) != is_private
 
 
 def test_the_second_learner_validates_only_after_the_first_has_gone(cluster):

@@ -309,7 +309,7 @@ class CommThread:
                 case ReportProgress():
                     self._report()
                 case SendReport():
-                    self._connection.client.forget(lambda ask: isinstance(ask, Report))
+                    self._connection.client.forget(lambda ask: isinstance(ask, Report) and not ask.settings)
                     self._connection.ask(command.report)
                 case PollRun():
                     self._report()

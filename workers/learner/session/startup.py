@@ -9,6 +9,7 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.link_warnings import LinkWarnings
+from isles.proto.messages import Report
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.logs import identify, make_logger
@@ -32,6 +33,7 @@ from isles.workers.learner.comm.join_progress import await_heads
 from isles.workers.learner.comm.learner_id import acquire_identity
 from isles.workers.learner.comm.run_progress import RunProgress, warn_if_ignored
 from isles.workers.learner.comm.script_fingerprints import script_fingerprints
+from isles.workers.learner.comm.script_settings import script_settings
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.privacy.guard import PrivacyGuard
@@ -153,6 +155,7 @@ class Startup:
             ).join()
             declare(DataUse.PRIVATE if options.has_private_data(self._joined.record) else DataUse.SHARED)
             self._check_settings(wanted_budget)
+            self._report_script()
             return self._build(should_stop)
         except BaseException:
             self._connection.close()
@@ -219,6 +222,16 @@ class Startup:
             check_corpus(record, options.corpus_digest)
         if options.new_run is not None:
             warn_if_ignored(wanted_budget(options.new_run.budget, record), record, options.route.broker, self.log)
+
+    def _report_script(self) -> None:
+        """Describe a script. This cannot be part of HELLO, since only the run's record shows that it is private."""
+        options, record = self._options, self._joined.record
+        if not record.task:
+            has_trained = any(head.version for head in self._joined.welcome.heads)
+            is_private = options.has_private_data(record)
+            settings = script_settings(options.optimizers, is_private=is_private, has_trained=has_trained)
+            if settings:
+                self._connection.ask(Report(name="", value=0.0, settings=settings))
 
     def _build(self, should_stop: Callable[[], bool]) -> Components:
         """Build the components, restoring the parts of the checkpoint that agree with the broker's ledger."""

@@ -67,6 +67,14 @@ def test_a_run_for_an_evaluator_refuses_a_workers_report(join_shared):
     assert not worker.ask(AskStatus()).reports
 
 
+def test_a_scripts_settings_keep_the_values_of_all_workers(join_shared):
+    first, second = join_shared()
+    for worker, rate in ((first, "0.3"), (second, "0.1"), (first, "0.3")):
+        assert isinstance(worker.ask(Report(name="", value=0.0, settings={"optimizer.lr": rate})), Done)
+    status = first.ask(AskStatus(telemetry_after=(0, 0)))
+    assert (status.script_settings, status.reports) == ({"optimizer.lr": ("0.1", "0.3")}, ())
+
+
 def test_with_shared_data_each_metric_of_a_model_counts_once(join_shared):
     first, second = join_shared()
     first.ask(report(2.0))

@@ -65,6 +65,15 @@ def test_each_metric_of_a_final_model_has_a_column(compare):
     assert [row.partition("2.5000 ")[2] for row in rows] == ["0.2500 - set 1", "- - set 1", "- 2.000e-06 set 1"]
 
 
+def test_a_scripts_arguments_are_compared_only_where_they_are_known(compare):
+    write("a", {"command": "train.py", "command.--lr": "0.1", "optimizer": "SGD", "optimizer.lr": "0.1"}, task="")
+    write("b", {"command": "train.py", "optimizer": "SGD", "optimizer.lr": "0.2"}, task="")
+    write("private", {"optimizer": "SGD", "optimizer.lr": "0.3"}, task="")
+    write("old", task="")
+    differing = [line.rpartition("set 1")[2].strip() for line in compare(".")[1:]]
+    assert differing == ["--lr=0.1", "optimizer.lr=0.1", "--lr=default", "optimizer.lr=0.2", "optimizer.lr=0.3", ""]
+
+
 def test_a_setting_is_compared_under_its_current_name(compare):
     write("old", {"sync.books": "exact", "sync.has_cues": True, "sync.horizon_versions": 64})
     write("new", {"sync.accounting": "exact", "sync.sync_requests": True, "sync.max_staleness": 8})

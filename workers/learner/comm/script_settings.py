@@ -1,0 +1,71 @@
+"""Describe a script's command line and optimizers, by which `isles compare` tells its runs apart."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import PurePath
+from typing import Final
+
+from torch.optim import Optimizer
+
+from isles.proto.config.credentials import REDACTED, is_secret_argument, redact_argument
+from isles.proto.errors import printable
+from isles.proto.messages import SCRIPT_SETTINGS_MAX, SCRIPT_TEXT_MAX
+from isles.workers.learner.tensors.declared_settings import DeclaredSettings
+from isles.workers.learner.tensors.optimizer_copies import nested_optimizers
+
+NAME: Final = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=|$)|(\+*[A-Za-z][\w./-]*)=(?=[^=])")
+"""Starts an argument: an option, or an assignment such as Hydra's."""
+
+
+def script_settings(optimizers: Sequence[Optimizer], *, is_private: bool, has_trained: bool) -> dict[str, str]:
+    """Return the value for `Report.settings`. Call it before the learner restores its checkpoint.
+
+    Args:
+        optimizers: The script's optimizers.
+        is_private: Leave out the command, which may name the data, and any other text that the script has chosen.
+        has_trained: Whether the run has merged work. An optimizer with state may then be anywhere in its schedule.
+    """
+    found = {} if is_private else _command(sys.argv)
+    inner = [optimizer for optimizer, is_wrapper in nested_optimizers(optimizers) if not is_wrapper]
+    if not (has_trained and any(getattr(optimizer, "state", None) for optimizer in inner)):
+        found = _optimizers(inner, is_private=is_private) | found
+
+    def shown(text: str) -> str:
+        return printable(redact_argument(text, os.environ))[:SCRIPT_TEXT_MAX]
+
+    return {
+        shown(key): REDACTED if is_secret_argument(f"{key}={value}") else shown(value)
+        for key, value in list(found.items())[:SCRIPT_SETTINGS_MAX]
+    }
+
+
+def _command(argv: Sequence[str]) -> dict[str, str]:
+    """Give each word to the name before it, or to the program if there is none."""
+    key = "command"
+    words = {key: [PurePath(program).name for program in argv[:1]]}
+    for word in argv[1:]:
+        awaits_secret = is_secret_argument(key) and not words[key] and not word.startswith("--")
+        if not awaits_secret and (name := NAME.match(word)):
+            key = f"command.{name[1] or name[2]}"
+            words.setdefault(key, []).extend(filter(None, [word[name.end() :]]))
+        else:
+            words[key].append(word)
+    return {key: " ".join(given) or "true" for key, given in words.items()}
+
+
+def _optimizers(optimizers: Sequence[Optimizer], *, is_private: bool) -> dict[str, str]:
+    """List the distinct values of each setting in the order of the groups, with the peak of a scheduled rate."""
+    values = defaultdict(list, optimizer=[type(optimizer).__name__ for optimizer in optimizers])
+    for group in (group for optimizer in optimizers for group in DeclaredSettings(optimizer).groups):
+        settings = group["settings"]
+        settings["lr"] = settings.pop("max_lr", settings.pop("initial_lr", settings.get("lr")))
+        for key, value in settings.items():
+            has_text = any(isinstance(one, str) for one in (value if isinstance(value, list) else [value]))
+            if value is not None and not (is_private and has_text):
+                values[f"optimizer.{key}"].append(str(value))
+    return {key: "/".join(dict.fromkeys(texts)) for key, texts in values.items()}
