@@ -33,8 +33,8 @@ class DataUse(IntEnum):
     UNKNOWN = 0
     AS_RUN = 1
     """It has loaded nothing that could be private in a run with shared data."""
-    OWN_CODE = 2
-    """It loads a task that has yet to say whether its data is private."""
+    UNCHECKED = 2
+    """It loads a task that has yet to say whether its data is private, or files that may not be the run's."""
     SHARED = 3
     PRIVATE = 4
 

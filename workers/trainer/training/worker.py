@@ -371,13 +371,18 @@ class _Worker:
         return task
 
     def _declare_data(self, record: RunRecord | None, task: BaseTask | None = None) -> None:
-        """Tell a supervisor whether errors may quote private data. Call it before and after the task is built."""
-        is_private = own_task_settings(self.config).get("private_data") if task is None else task.private_data
+        """Tell a supervisor whether errors may quote private data. Call it before and after the task is built.
+
+        Away from home, a worker's own files are private unless they have the run's digest, which building checks.
+        """
+        own = own_task_settings(self.config)
+        is_private = own.get("private_data") if task is None else task.private_data
         is_home = self.settings.invite is None and (self.settings.key is None or HOME_VARIABLE in os.environ)
-        if is_private or (record is not None and record.has_private_data):
+        has_own_files = not is_home and any(own.get(name) for name in ("data", "eval_data", "corpus"))
+        if is_private or (record and (record.has_private_data or (has_own_files and not record.corpus_digest))):
             declare(DataUse.PRIVATE)
-        elif task is None and not task_kind(self.config).is_built_in:
-            declare(DataUse.OWN_CODE)
+        elif task is None and (has_own_files or not task_kind(self.config).is_built_in):
+            declare(DataUse.UNCHECKED)
         elif record is not None or is_home:  # another site's worker may just be early for a private run
             declare(DataUse.SHARED)
 

@@ -68,7 +68,7 @@ def test_text_is_held_until_that_is_known():
     [
         [["mark PRIVATE"], ["mark SHARED", FAILURE]],
         [["mark SHARED"], [FAILURE]],
-        [["mark OWN_CODE", "mark AS_RUN", FAILURE]],
+        [["mark UNCHECKED", "mark AS_RUN", FAILURE]],
         [["other SHARED", FAILURE]],
         [[{"level": "error", "event": MARKER, "error": MARKER, MARKER: MARKER}]],
         [[FAILURE | {"error": f"{MARKER}, 1964"}]],
