@@ -2,9 +2,8 @@
 
     .venv/bin/python -P benchmarks/broker.py [--only files|pipes|memory] [--seed 1] [--short]
 
-files    an unencrypted contribution, from OFFER to ACCEPTED, against writing and syncing the same bytes on the same
-         disk
-pipes    an encrypted contribution against sending the same chunks between two processes over bare pyzmq CURVE sockets
+files    a contribution, from OFFER to ACCEPTED, against writing and syncing the same bytes on the same disk
+pipes    a contribution with --keys against sending the same chunks between two processes over bare pyzmq CURVE sockets
 memory   the broker's peak resident memory above its level before the first upload, by number of concurrent uploads
 
 The broker runs as a normal process with an empty store. The first two tables show wall-clock ratios of back-to-back

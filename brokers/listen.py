@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 
 from isles.brokers.settings import BrokerSettings
 from isles.proto.auth.keys import BrokerKey
+from isles.proto.auth.owner_key import owner_key
 from isles.proto.observability.logs import Logger
 from isles.proto.transport.zmq_transport import ZmqBroker
 
@@ -18,7 +20,15 @@ def open_ports(
     is_allowed: Callable[[str], bool | None],
     logger: Logger,
 ) -> ZmqBroker:
-    """Listen on the three ZeroMQ `ports`, and on the WebSocket port if one is set. Raises ConfigError."""
+    """Listen on the three ZeroMQ `ports`, and on the WebSocket port if one is set. Raises ConfigError.
+
+    Without `key`, only this user's processes are admitted.
+    """
+    connections_max = settings.connections_per_key_max
+    if key is None:
+        owner = owner_key()
+        key, is_allowed = BrokerKey(public=owner.public, secret=owner.secret), lambda public: public == owner.public
+        connections_max = sys.maxsize  # all clients share that key
     transport = ZmqBroker(
         settings.host,
         ports,
@@ -26,7 +36,7 @@ def open_ports(
         is_allowed,
         settings.chunk_bytes,
         settings.waiting_bytes_max,
-        settings.connections_per_key_max,
+        connections_max,
     )
     if settings.websocket_port is not None:
         with ExitStack() as on_error:

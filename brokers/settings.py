@@ -44,8 +44,8 @@ class BrokerSettings(RelayingSettings):
     )
     keys: Path | None = Field(
         default=None,
-        description="Key folder created by `isles keys`, with the broker's key and allow-list. Required for any "
-        "address except loopback.",
+        description="Key folder created by `isles keys`, with the broker's key and allow-list. Without it, the "
+        "broker listens only on loopback, and admits only the user who started it.",
     )
     bind: Annotated[str, StringConstraints(max_length=255, pattern=BIND_PATTERN)] = Field(
         default="tcp://127.0.0.1",
@@ -101,8 +101,7 @@ class BrokerSettings(RelayingSettings):
                 else "Create a key with the role relay in the home broker's key folder, and pass it with --key"
             )
             raise ValueError(
-                f"bind = {self.bind} can be reached from other machines, and there are no keys: any client could "
-                f"read and change the run. {remedy}"
+                f"bind = {self.bind} can be reached from other machines, and there are no keys for them. {remedy}"
             )
         return self
 

@@ -15,11 +15,13 @@ from typing import Final
 
 import zmq
 
+from isles.proto.auth.owner_key import owner_key
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.protocol import Answered, Notified, Welcomed
 from isles.proto.messages import Channel, Hello, Message, Progress
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
+from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.interface import Arrival, Bytes
 from isles.proto.transport.link_state import LinkState
 
@@ -41,9 +43,11 @@ class PooledTransport:
         self.link = LinkState()
         self.inbox: deque[Arrival] = deque()
         kinds = ((Channel.CONTROL, zmq.DEALER, address.control), (Channel.BULK, zmq.DEALER, address.bulk))
+        key = owner_key()
         for channel, kind, endpoint in (*kinds, (Channel.EVENTS, zmq.SUB, address.events)):
             socket = self.sockets[channel] = context.socket(kind)
             socket.linger = 0
+            configure_curve_client(socket, key, key.public)
             if kind == zmq.SUB:
                 socket.setsockopt(zmq.SUBSCRIBE, b"")
             else:

@@ -1,6 +1,6 @@
 """Client authentication and authorisation: which key may use which role, session and learner ID. Pure.
 
-    without keys      clients are trusted to state their identity
+    without keys      only the broker's owner can connect, whose clients are trusted to state their identity
     with keys         each key has a name and a role. HELLO's role must match the key's, a session belongs to the
                       key name that opened it, and a learner ID to the key name that first used it
     through a relay   the client's key counts, not the relay's: HELLO and each OFFER carry a proof of it

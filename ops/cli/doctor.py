@@ -162,29 +162,30 @@ def examine(
     """
     from isles.ops.doctor.findings import is_healthy, judge_broker, judge_machine
     from isles.ops.doctor.link import LinkProbe
-    from isles.proto.transport.zmq_transport import ZmqClient
+    from isles.proto.transport.dial import dial_with_key
 
     transport_key = key.for_relay() if key is not None and is_relay else key
     place = inspect_host()
     if isinstance(address, WebSocketAddress):
         findings = _examine_hops(address, key, timeout_seconds)
     else:
-        findings = _examine_ports(address, key, timeout_seconds)
+        findings = _examine_ports(address, timeout_seconds)
     if not is_healthy(findings):
         return [*findings, *judge_machine(place, None)], None
-    measured = LinkProbe(ZmqClient(address, transport_key), timeout_seconds, key=key, is_relay=is_relay).measure()
+    transport = dial_with_key(str(address), transport_key)
+    measured = LinkProbe(transport, timeout_seconds, key=key, is_relay=is_relay).measure()
     findings += judge_broker(measured, place, timeout_seconds, is_relay=is_relay)
     return [*findings, *judge_machine(place, measured.status)], measured
 
 
-def _examine_ports(address: Address, key: ClientKey | None, timeout_seconds: float) -> list[Finding]:
+def _examine_ports(address: Address, timeout_seconds: float) -> list[Finding]:
     from isles.ops.doctor.findings import judge_name, judge_ports
     from isles.ops.doctor.ports import probe_ports, resolve
 
     resolved = resolve(address.host, timeout_seconds)
     findings = [judge_name(address.host, resolved)]
     if resolved.addresses:
-        findings += judge_ports(probe_ports(address, resolved.addresses, timeout_seconds), has_key=key is not None)
+        findings += judge_ports(probe_ports(address, resolved.addresses, timeout_seconds))
     return findings
 
 

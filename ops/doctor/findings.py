@@ -17,7 +17,6 @@ from isles.proto.client.link_warnings import BBR_COMMAND, tolerates_loss
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.config.timeouts import HEARTBEAT_TIMEOUT_SECONDS
 from isles.proto.messages import Channel, Limits, Status
-from isles.proto.runtime.advice import advised
 
 Verdict = Literal["ok", "warning", "wrong"]
 
@@ -89,7 +88,7 @@ def judge_name(host: str, resolved: Resolved) -> Finding:
     return Finding("address", "wrong", f"{host} cannot be resolved: {resolved.fault}", advice)
 
 
-def judge_ports(seen: Sequence[PortProbe], *, has_key: bool) -> list[Finding]:
+def judge_ports(seen: Sequence[PortProbe]) -> list[Finding]:
     """Return one finding per port and one for authentication."""
     found: list[Finding] = []
     for channel in Channel:
@@ -97,7 +96,7 @@ def judge_ports(seen: Sequence[PortProbe], *, has_key: bool) -> list[Finding]:
         is_said = any(finding.advice == earlier.advice for earlier in found)
         found.append(replace(finding, advice="") if is_said else finding)
     mechanisms = {one.mechanism for one in seen if one.state == "zeromq"}
-    return [*found, *_judge_mechanisms(mechanisms, has_key=has_key)]
+    return [*found, *_judge_mechanisms(mechanisms)]
 
 
 def _judge_port(channel: Channel, seen: Sequence[PortProbe]) -> Finding:
@@ -117,19 +116,14 @@ def _judge_port(channel: Channel, seen: Sequence[PortProbe]) -> Finding:
     return Finding(check, "warning", f"{text}; {others}", advice)
 
 
-def _judge_mechanisms(mechanisms: set[str], *, has_key: bool) -> list[Finding]:
+def _judge_mechanisms(mechanisms: set[str]) -> list[Finding]:
     if not mechanisms:
         return []
     if mechanisms == {"CURVE"}:
-        if has_key:
-            return [Finding("key", "ok", "the broker asks for a key")]
-        advice = f"pass --key FILE with a key from {advised('keys', 'new')}"
-        return [Finding("key", "wrong", "the broker asks for a key and none was given", advice)]
+        return [Finding("key", "ok", "the broker asks for a key")]
     if mechanisms == {"NULL"}:
-        if has_key:
-            advice = "omit --key, or start the broker with broker.keys"
-            return [Finding("key", "wrong", "a key was given, but this broker has authentication disabled", advice)]
-        return [Finding("key", "ok", "the broker has no keys: any client that can connect can change the run")]
+        advice = "upgrade a broker from before 0.13.0; another program may also use ZeroMQ there"
+        return [Finding("key", "wrong", "these ports authenticate nobody", advice)]
     names = ", ".join(sorted(name or "no name" for name in mechanisms))
     text = f"the ports use different security mechanisms ({names}), so they do not belong to one broker"
     return [Finding("key", "wrong", text, "check all three ports")]

@@ -65,7 +65,7 @@ def temporary_broker(folder: RunFolder, timeout: float) -> Iterator[BrokerEndpoi
 
 @contextmanager
 def broker_in_thread(settings: BrokerSettings, timeout: float) -> Iterator[BrokerEndpoint]:
-    """Run a broker on free loopback ports. It has no keys, so use it only in a container. Raises as `serve` does."""
+    """Run a broker on free loopback ports. Raises as `serve` does."""
     from isles.brokers.service import serve
 
     address, should_stop = choose_address(""), Event()

@@ -133,6 +133,11 @@ class ClientKey(KeyPair):
         """Whether this is a copy made by `for_relay`, in which `broker` holds the relay keys."""
         return self._is_for_relay
 
+    @property
+    def is_owners(self) -> bool:
+        """Whether this is the key of `owner_key.py`, which is also its broker's."""
+        return self.broker == (self.public,)
+
     def for_relay(self) -> ClientKey:
         """Return a copy for connecting to a relay. Raises ConfigError if the key lists no relay."""
         if not self.relays:

@@ -33,7 +33,7 @@ def write_secret(path: Path, text: str) -> None:
         atomic_write(path, text, mode=SECRET_MODE)
     else:
         # The random part keeps a new run from overwriting the keys of one that was moved away from this path.
-        target = _private_folder() / f"{_prefix(path)}{secrets.token_hex(4)}-{path.name}"
+        target = private_path(f"{_prefix(path)}{secrets.token_hex(4)}-{path.name}")
         atomic_write(target, text, mode=SECRET_MODE)
         atomic_write(path, POINTER + os.fsencode(target) + b"\n")
     _remove_target(path, earlier)
@@ -64,16 +64,17 @@ def keeps_secrets(folder: Path) -> bool:
         return not os.fstat(probe.fileno()).st_mode & OTHERS
 
 
-def _private_folder() -> Path:
-    """Create the first private folder that is possible, preferring those that survive a reboot."""
+def private_path(name: str) -> Path:
+    """Return a file's path in the first possible private folder, preferring those that last. Raises OSError."""
     own = f"isles-keys-{os.geteuid()}"
     folders = [state_folder() / "keys", Path(LASTING_TEMPORARY_FOLDER, own), Path(tempfile.gettempdir(), own)]
     for folder in filter(Path.is_absolute, folders):
         with suppress(OSError):
             folder.mkdir(mode=FOLDER_MODE, parents=True, exist_ok=True)
-            found = folder.lstat()
-            if found.st_uid == os.geteuid() and not found.st_mode & OTHERS and keeps_secrets(folder):
-                return folder
+            found, path = folder.lstat(), folder / name
+            is_private = found.st_uid == os.geteuid() and not found.st_mode & OTHERS
+            if is_private and (path.exists() or keeps_secrets(folder)):  # a full disk must not hide a file
+                return path
     raise OSError(errno.EPERM, "its disk ignores chmod; set XDG_STATE_HOME to a folder on one that does not")
 
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from isles.proto.auth.key_files import KeyWatch, read_client_key
 from isles.proto.auth.keys import ClientKey
+from isles.proto.auth.owner_key import owner_key
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, AnyAddress, WebSocketAddress
@@ -26,8 +27,8 @@ STANDBY_RECONNECT_MILLISECONDS_MAX: Final = 500
 def dial(address: str, key: Path | None = None) -> ClientTransport:
     """Connect to the broker at `address`, or to the active one of a comma-separated list.
 
-    `key` is the key file, or None for a broker without keys. Connects and reconnects in the background. Raises
-    ConfigError if an address or the key file is unusable.
+    `key` is the key file, or None for this user's own broker without `--keys`. Connects and reconnects in the
+    background. Raises ConfigError if an address or the key file is unusable.
     """
     return dial_with_key(address, None if key is None else read_client_key(key))
 
@@ -39,10 +40,10 @@ def dial_relay(address: str, key: Path | None = None) -> ClientTransport:
 
 def dial_with_key(address: str, key: ClientKey | None) -> ClientTransport:
     """Connect like `dial`, with a key that is already loaded."""
-    addresses = Address.parse_all(address)
+    check_dial(address, key)  # before any is opened
+    addresses, key = Address.parse_all(address), key or owner_key()
     if len(addresses) == 1:
         return ZmqClient(addresses[0], key)
-    check_dial(address, key)  # before any is opened
     return BrokerGroup(addresses, partial(_dial_member, key, STANDBY_RECONNECT_MILLISECONDS_MAX), SystemClock())
 
 
@@ -53,8 +54,8 @@ def check_dial(address: str, key: ClientKey | None) -> None:
             websocket_options(one, key)
 
 
-def _dial_member(key: ClientKey | None, reconnect_milliseconds_max: int, address: AnyAddress) -> ZmqClient:
-    if key is not None and (newer := KeyWatch(key).newer()) is not None:  # it may have been rotated since the start
+def _dial_member(key: ClientKey, reconnect_milliseconds_max: int, address: AnyAddress) -> ZmqClient:
+    if (newer := KeyWatch(key).newer()) is not None:  # it may have been rotated since the start
         with suppress(ConfigError):  # a damaged key or certificate must not end a running client
             return ZmqClient(address, newer, reconnect_milliseconds_max)
     return ZmqClient(address, key, reconnect_milliseconds_max)

@@ -147,10 +147,19 @@ class HandshakeState:
         self._num_turns = 0
         self._cut = set()
         self._num_probes = self._num_probes + 1 if has_keys else 0
-        if self._num_probes >= PROBES_MIN:
+        if self._num_probes < PROBES_MIN:
+            return
+        if self._key is not None and self._key.is_owners:
+            self.denial = (
+                f"this broker requires a key. Create one on the broker's machine ({advised('keys', 'new')}) and pass "
+                "its file with --key. A broker without --keys admits only the user who started it, and has another "
+                f"key than {self._key.path}."
+            )
+        else:
             self.denial = (
                 f"Broker key mismatch: {self._key_label()} was made for a different broker, or the broker's key has "
-                "changed. Copy the key file from the broker's key folder again, or check the address."
+                "changed. Copy the key file from the broker's key folder again, or check the address. If the broker "
+                "has no --keys, pass no key."
             )
 
     def adopt(self, key: ClientKey, now: float) -> None:
@@ -220,14 +229,11 @@ class HandshakeState:
                 f"({advised('keys', 'new')}) and restart with its file."
             )
         elif self._key is None:
-            self.denial = (
-                f"this broker requires a key. Create one on the broker's machine ({advised('keys', 'new')}) and pass "
-                "its file with --key."
-            )
+            self.denial = "this broker requires a key."
         else:
             self.denial = (
-                f"this broker has no keys, but this process was given {self._key_label()}. Start the broker with "
-                "--keys, or check the address."
+                "this broker authenticates nobody, so it is older than isles 0.13.0, or another program. Upgrade it, "
+                "or check the address."
             )
 
     def _key_label(self) -> str:

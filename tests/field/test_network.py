@@ -14,6 +14,7 @@ import pytest
 from isles.ops.chaos.proxy import Network
 from isles.ops.chaos.scheduler import CLEAR, LinkShape
 from isles.ops.cli import main
+from isles.proto.auth.owner_key import owner_key
 from isles.proto.client.connection import Connection
 from isles.proto.config.loader import Config
 from isles.proto.errors import FencedError, RefusedError, UnreachableError
@@ -269,7 +270,7 @@ def test_half_open_connection_does_not_hold_an_id(address: str) -> None:
 
     def dial(incarnation: str, where: Address) -> Connection:
         hello = Hello(role="worker", id="us-0", incarnation=incarnation * 8)
-        return Connection(hello, ZmqClient(where), SystemClock())
+        return Connection(hello, ZmqClient(where, owner_key()), SystemClock())
 
     dead, again = dial("01", network.addresses["us-0"]), dial("02", Address.parse(address))
     try:

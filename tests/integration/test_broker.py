@@ -17,6 +17,7 @@ import pytest
 import zmq
 
 from isles.brokers.store.store import Store
+from isles.proto.auth.owner_key import owner_key
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.errors import RefusedError
@@ -46,7 +47,8 @@ from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
-from isles.proto.transport.zmq_transport import ZmqClient
+from isles.proto.transport.curve_auth import configure_curve_client
+from isles.proto.transport.dial import dial
 from support.broker_harness import blob_of
 from support.connections import next_event
 from support.ports import free_address
@@ -119,7 +121,7 @@ def connect() -> Iterator[Callable[..., Connection]]:
 
     def run(address: Address, role: Any = "worker", name: str = "us-1", **fields: Any) -> Connection:
         hello = Hello(role=role, id=name, incarnation="ab" * 8, **fields)
-        connections.append(Connection(hello, ZmqClient(address), SystemClock()))
+        connections.append(Connection(hello, dial(str(address)), SystemClock()))
         return connections[-1]
 
     yield run
@@ -243,11 +245,12 @@ def test_garbage_on_every_socket_is_harmless(broker: BrokerProcess, connect: Cal
         [b"\x92" * 5000],
         [pack(Upload(blob=blob_of(b"x"), session="cd" * 8)), b"payload"],
     ]
-    context = zmq.Context()
+    context, key = zmq.Context(), owner_key()
     answered = 0
     for endpoint in (address.control, address.bulk):
         dealer = context.socket(zmq.DEALER)
         dealer.linger = 1000
+        configure_curve_client(dealer, key, key.public)
         dealer.connect(endpoint)
         for frames in messages:
             dealer.send_multipart(frames or [b""])
@@ -257,6 +260,7 @@ def test_garbage_on_every_socket_is_harmless(broker: BrokerProcess, connect: Cal
         dealer.close()
     subscriber = context.socket(zmq.XSUB)
     subscriber.linger = 1000
+    configure_curve_client(subscriber, key, key.public)
     subscriber.connect(address.events)
     for frames in messages:
         subscriber.send_multipart(frames or [b""])

@@ -17,6 +17,7 @@ from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.cli import main
 from isles.ops.monitor.client import operator_hello
+from isles.proto.auth.owner_key import owner_key
 from isles.proto.client.connection import Connection
 from isles.proto.messages import Init, Initialised, Upload, VersionInfo
 from isles.proto.observability.logs import ListLogger
@@ -24,7 +25,7 @@ from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
-from isles.proto.transport.zmq_transport import ZmqClient
+from isles.proto.transport.dial import dial
 from support.broker_harness import blob_of
 from support.wait import WAIT_SECONDS
 
@@ -145,7 +146,7 @@ def start_run(broker: Address) -> None:
     )  # fmt: skip
     blob = blob_of(PARAMETERS)
     first = VersionInfo(fragment=0, version=0, parameters_digest=blob.digest, parameters=blob)
-    connection = Connection(operator_hello(), ZmqClient(broker), SystemClock())
+    connection = Connection(operator_hello(), dial(str(broker)), SystemClock())
     where = str(broker)
     connection.wait_for_welcome(WAIT_SECONDS, address=where)
     connection.ask_and_wait(Upload(blob=blob), WAIT_SECONDS, address=where, payload=PARAMETERS)
@@ -207,6 +208,7 @@ def test_foreign_or_silent_server_is_diagnosed(
 def test_other_zeromq_program_is_diagnosed(garbage: bytes | None, capsys: pytest.CaptureFixture[str]) -> None:
     with zmq.Context() as context, context.socket(zmq.ROUTER) as foreign:
         foreign.linger = 0
+        foreign.curve_server, foreign.curve_secretkey = True, owner_key().secret.encode()
         port = foreign.bind_to_random_port(f"tcp://{HOST}")
         stop = threading.Event()
 
@@ -264,10 +266,10 @@ def test_every_role_can_run_the_doctor(
 def test_missing_key_names_the_flag(
     start: Callable[..., Address], keys: KeyFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, found = examine(capsys, str(start(keys=keys.path)))
+    code, found = examine(capsys, str(start(keys=keys.path)), LONG_TIMEOUT)
     assert code == 1
-    assert found["key"]["verdict"] == "wrong"
-    assert "--key FILE" in found["key"]["advice"]
+    assert found["answer"]["verdict"] == "wrong"
+    assert "pass its file with --key" in found["answer"]["text"]
 
 
 def test_key_for_a_keyless_broker_is_diagnosed(
@@ -275,7 +277,7 @@ def test_key_for_a_keyless_broker_is_diagnosed(
 ) -> None:
     code, found = examine(capsys, str(broker), "--key", str(keys.path / "operator.key"))
     assert code == 1
-    assert "has authentication disabled" in found["key"]["text"]
+    assert "If the broker has no --keys, pass no key" in found["answer"]["text"]
 
 
 def test_revoked_key_is_diagnosed(

@@ -17,6 +17,7 @@ import pytest
 import zmq
 
 from isles.proto.auth.key_files import read_client_key
+from isles.proto.auth.owner_key import owner_key
 from isles.proto.client.connection import Connection
 from isles.proto.messages import AskHeads, Channel, Heads, Hello, Message, pack
 from isles.proto.runtime.clock import SystemClock
@@ -24,6 +25,7 @@ from isles.proto.transport.address import Address
 from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
 from support.platforms import needs_linux
+from support.raw_client import COMMAND, GREETING, MORE, RawClient
 from support.wait import WAIT_SECONDS
 
 if TYPE_CHECKING:
@@ -42,11 +44,6 @@ retains.
 """
 NUM_UNAUTHENTICATED = 60
 FRAME_BYTES = 8 * MIB
-GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
-OPEN_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
-READY = b"\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER"
-MORE = b"\x03"
-"""Flags of a long frame that more frames follow."""
 LAST = b"\x02"
 """Flags of a long frame that ends its message."""
 
@@ -57,17 +54,19 @@ def memory(pid: int, field: str) -> int:
     return int(found.split()[1]) << 10
 
 
-def send_until_closed(one: socket.socket, data: bytes, num_bytes_max: int) -> int:
+def send_until_closed(one: socket.socket, next_data: Callable[[], bytes], num_bytes_max: int) -> int:
     """Send until the peer disconnects or `num_bytes_max` is reached, and return the number of bytes sent."""
     one.setblocking(False)
-    num_bytes = 0
+    num_bytes, data = 0, b""
     with suppress(ConnectionError):
         while num_bytes < num_bytes_max:
             readable, writable, _ = select.select([one], [one], [], WAIT_SECONDS)
             if readable and not one.recv(4096):
                 break
             if writable:
-                num_bytes += one.send(data[: num_bytes_max - num_bytes])
+                data = data or memoryview(next_data())
+                num_sent = one.send(data[: num_bytes_max - num_bytes])
+                num_bytes, data = num_bytes + num_sent, data[num_sent:]
     return num_bytes
 
 
@@ -84,7 +83,7 @@ def test_unauthenticated_large_frames_are_disconnected(
         one.sendall(GREETING)
         with suppress(OSError):
             one.sendall(b"\x06" + FRAME_BYTES.to_bytes(8, "big"))
-        send_until_closed(one, bytes(MIB), FRAME_BYTES - 1)
+        send_until_closed(one, lambda: bytes(MIB), FRAME_BYTES - 1)
     broker.logs.wait_for(lambda line: line["event"] == "connections.cut" and line["stranger"] > 0)
     assert isinstance(ask_broker(honest, AskHeads()), Heads)
     assert memory(broker.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX < NUM_UNAUTHENTICATED * FRAME_BYTES
@@ -130,18 +129,12 @@ class KeylessBroker:
         started = self.logs.wait_for(lambda line: line["event"] == "broker.started")
         self.address = Address.parse(started["address"])
         hello = Hello(role="worker", id="us-1", incarnation="ab" * 8)
-        self.honest = Connection(hello, ZmqClient(self.address), SystemClock())
+        self.honest = Connection(hello, ZmqClient(self.address, owner_key()), SystemClock())
         self.honest.wait_for_welcome(60.0, address="here")
 
-    def connect(self, channel: Channel) -> socket.socket:
-        """Complete a handshake on a raw socket, because libzmq cannot send an incomplete message."""
+    def connect(self, channel: Channel) -> RawClient:
         port = dict(zip(Channel, (self.address.control_port, self.address.bulk_port), strict=False))[channel]
-        one = socket.create_connection(("127.0.0.1", port))
-        one.sendall(OPEN_GREETING + b"\x04" + bytes([len(READY)]) + READY)
-        received = b""
-        while b"READY" not in received:
-            received += one.recv(4096)
-        return one
+        return RawClient(port, owner_key())
 
     def close(self) -> None:
         self.honest.close()
@@ -164,23 +157,22 @@ def test_endless_message_is_disconnected_within_memory_limit(
 ) -> None:
     before = memory(keyless.process.pid, "VmRSS")
     endless = keyless.connect(channel)
-    part = MORE + MIB.to_bytes(8, "big") + bytes(MIB)
-    num_bytes = send_until_closed(endless, part, 16 * WAITING_BYTES_MAX)
+    num_bytes = send_until_closed(endless.socket, lambda: endless.frame(bytes(MIB), MORE), 16 * WAITING_BYTES_MAX)
     assert num_bytes < 16 * WAITING_BYTES_MAX, "the broker closed the connection"
     keyless.logs.wait_for(lambda line: line["event"] == "connections.cut" and line["overfull"] == 1)
     assert isinstance(ask_broker(keyless.honest, AskHeads()), Heads)
     assert memory(keyless.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX
-    endless.close()
+    endless.socket.close()
 
 
 @pytest.mark.long
 def test_message_flood_stays_within_memory_limit(keyless: KeylessBroker, ask_broker: Callable[..., Message]) -> None:
     before = memory(keyless.process.pid, "VmRSS")
     flood = keyless.connect(Channel.CONTROL)
-    send_until_closed(flood, LAST + MIB.to_bytes(8, "big") + bytes(MIB), 8 * WAITING_BYTES_MAX)
+    send_until_closed(flood.socket, lambda: flood.frame(bytes(MIB)), 8 * WAITING_BYTES_MAX)
     assert isinstance(ask_broker(keyless.honest, AskHeads()), Heads)
     assert memory(keyless.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX
-    flood.close()
+    flood.socket.close()
 
 
 @pytest.mark.long
@@ -189,11 +181,11 @@ def test_connection_reset_after_heartbeat_does_not_crash_broker(
 ) -> None:
     """libzmq aborts if it reads a heartbeat queued behind unread messages after their sender has disconnected."""
     request = pack(AskHeads(request=1))
-    frame = bytes([0, len(request)]) + request
-    heartbeat = b"\x04\x07\x04PING" + (300).to_bytes(2, "big")
+    messages = [(request, 0)] * 20 + [(b"\x04PING" + (300).to_bytes(2, "big"), COMMAND)]
     for _ in range(10):
-        one = keyless.connect(Channel.CONTROL)
-        one.sendall((frame * 20 + heartbeat) * 100)
+        client = keyless.connect(Channel.CONTROL)
+        one = client.socket
+        one.sendall(b"".join(client.frame(*message) for message in messages * 100))
         one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         one.close()
         assert isinstance(ask_broker(keyless.honest, AskHeads()), Heads)

@@ -21,6 +21,7 @@ class Process(subprocess.Popen):
         self._log = folder / f"{secrets.token_hex(4)}.log"
         path = f"{folder}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"PATH": path, "HOME": str(folder), "OMP_NUM_THREADS": "1", **variables}
+        environment.setdefault("XDG_STATE_HOME", os.environ["XDG_STATE_HOME"])  # all are one user's
         if "TEST_START_BARRIER" in os.environ:  # from `start_together`
             names = {"TEST_START_BARRIER", "TEST_TIME_SCALE", "PYTHONPATH"} & os.environ.keys()
             environment = {name: os.environ[name] for name in names} | environment

@@ -35,6 +35,7 @@ class RankPool:
 
     def submit(self, function, *arguments):
         call = [Path(function.__code__.co_filename).stem, function.__name__, arguments]
+        call.append(os.environ["XDG_STATE_HOME"])  # which has the key of this test's broker
         for process in self.processes:
             print(json.dumps(call, default=str), file=process.stdin, flush=True)
 
@@ -67,7 +68,7 @@ def serve(rank, size, rendezvous):
     backend, timeout = "nccl" if has_gpus else "gloo", timedelta(seconds=COLLECTIVE_SECONDS)
     dist.init_process_group(backend, f"file://{rendezvous}", timeout, size, rank)
     for line in sys.stdin:
-        module, name, arguments = json.loads(line)
+        module, name, arguments, os.environ["XDG_STATE_HOME"] = json.loads(line)
         function = getattr(importlib.import_module(f"integration.distributed.{module}"), name)
         print(json.dumps(function(*arguments)), file=replies, flush=True)
 

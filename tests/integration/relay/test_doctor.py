@@ -35,7 +35,7 @@ def test_relay_without_its_broker_is_diagnosed(
     make_region: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     examine_ports = doctor._examine_ports  # only the wait for an answer is meant to expire
-    monkeypatch.setattr(doctor, "_examine_ports", lambda address, key, _: examine_ports(address, key, 90.0))
+    monkeypatch.setattr(doctor, "_examine_ports", lambda address, _: examine_ports(address, 90.0))
     region = make_region()
     region.cut()
     code, found = examine(capsys, region, "--timeout", "1")

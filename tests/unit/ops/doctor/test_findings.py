@@ -49,7 +49,7 @@ def one(findings: list[Finding]) -> Finding:
     return finding
 
 
-def seen(state: Any = "zeromq", mechanism: str = "NULL", address: str = "10.0.0.1") -> list[PortProbe]:
+def seen(state: Any = "zeromq", mechanism: str = "CURVE", address: str = "10.0.0.1") -> list[PortProbe]:
     return [PortProbe(channel, address, 7700, state, 0.01, mechanism) for channel in Channel]
 
 
@@ -63,29 +63,26 @@ def test_a_host_name_shows_its_addresses_and_an_ip_is_not_repeated() -> None:
 
 @pytest.mark.parametrize("state", ["refused", "unanswered", "unreachable", "silent", "foreign"])
 def test_every_port_failure_has_advice(state: str) -> None:
-    findings = judge_ports(seen(state), has_key=False)
+    findings = judge_ports(seen(state))
     assert [finding.verdict for finding in findings] == ["wrong"] * 3
     assert findings[0].advice
     assert {finding.advice for finding in findings[1:]} == {""}
 
 
 def test_a_partly_reachable_host_is_a_warning() -> None:
-    findings = judge_ports([*seen("refused", address="10.0.0.1"), *seen(address="10.0.0.2")], has_key=False)
+    findings = judge_ports([*seen("refused", address="10.0.0.1"), *seen(address="10.0.0.2")])
     assert [finding.verdict for finding in findings[:3]] == ["warning"] * 3
     assert "10.0.0.1 is refused" in findings[0].text
 
 
-@pytest.mark.parametrize(
-    ("mechanism", "has_key", "verdict"),
-    [("CURVE", True, "ok"), ("CURVE", False, "wrong"), ("NULL", False, "ok"), ("NULL", True, "wrong")],
-)
-def test_broker_and_client_must_agree_on_keys(mechanism: str, has_key: bool, verdict: str) -> None:
-    assert judge_ports(seen(mechanism=mechanism), has_key=has_key)[-1].verdict == verdict
+@pytest.mark.parametrize(("mechanism", "verdict"), [("CURVE", "ok"), ("NULL", "wrong")])
+def test_a_broker_must_ask_for_a_key(mechanism: str, verdict: str) -> None:
+    assert judge_ports(seen(mechanism=mechanism))[-1].verdict == verdict
 
 
 def test_mixed_mechanisms_are_reported() -> None:
-    mixed = [*seen()[:1], *seen(mechanism="CURVE")[1:]]
-    assert "do not belong to one broker" in judge_ports(mixed, has_key=True)[-1].text
+    mixed = [*seen()[:1], *seen(mechanism="NULL")[1:]]
+    assert "do not belong to one broker" in judge_ports(mixed)[-1].text
 
 
 # --------------------------------------------------------------------------------------------------------- measurements

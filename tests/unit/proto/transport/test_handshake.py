@@ -69,7 +69,7 @@ def test_brief_refusals_of_a_new_key_are_tolerated() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "text"), [(None, "this broker requires a key"), (make_key(), "this broker has no keys, but")]
+    ("key", "text"), [(None, "this broker requires a key"), (make_key(), "this broker authenticates nobody")]
 )
 def test_a_mechanism_mismatch_says_which_side_has_keys(key: ClientKey | None, text: str) -> None:
     state = HandshakeState(key)

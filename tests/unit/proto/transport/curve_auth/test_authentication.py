@@ -64,7 +64,7 @@ def test_a_client_without_a_key_is_denied(harness: AuthHarness) -> None:
 def test_a_client_with_a_key_refuses_a_keyless_broker(harness: AuthHarness) -> None:
     harness.restart(None)
     client = harness.dial(harness.make_key())
-    assert harness.denial(client).startswith("this broker has no keys, but this process was given the key of worker us")
+    assert harness.denial(client).startswith("this broker authenticates nobody")
     assert harness.arrivals == []
 
 
