@@ -1600,6 +1600,10 @@ class Status(Versioned):
     """The sites of a run with private data, sorted by name."""
     sites_awaited: Count = 0
     """As in WELCOME."""
+    sites_needed: Annotated[tuple[Name, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
+    """The sites that have a key, or else a given weight, and have not spent a privacy budget."""
+    sites_missing: Annotated[tuple[Name, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
+    """Those that are not present for the start. After it, the sites that have no merged work, or were given up."""
     rollback: Rollback | None = None
     """The run's last rollback. `totals` include the work that it undid, and `progress` does not."""
     processes: Annotated[tuple[ProcessInfo, ...], Field(max_length=PROCESSES_MAX, fail_fast=True)] = ()

@@ -72,7 +72,13 @@ class RoutingSettings(BaseModel):
         default=1024, description="Number of data shards for learners that do not state their data set's shard count."
     )
     min_sites: Annotated[int, Field(ge=0, le=LEARNERS_MAX), Flag()] = Field(
-        default=0, description="With private data: number of sites that must have joined before training starts."
+        default=0,
+        description="With private data: number of sites that must have joined before training starts. 0 waits for "
+        "every site that has a key.",
+    )
+    spare_keys: str = Field(
+        default="",
+        description="With private data: names of worker keys that no site is expected to use, separated by commas.",
     )
     site_weights: Annotated[str, Flag()] = Field(
         default=BY_EXAMPLES,

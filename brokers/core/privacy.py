@@ -101,6 +101,11 @@ class PrivacyBudgets:
         return [Log("info", "privacy.spent", fields)]
 
     @property
+    def spent(self) -> set[str]:
+        """The sites that may take no further step."""
+        return {site for site, budget in self._sites.items() if budget.report.is_spent}
+
+    @property
     def stopped(self) -> set[str]:
         """The sites that have spent their budgets, and whose work is settled."""
         return {site for site, budget in self._sites.items() if budget.has_stopped}

@@ -4,6 +4,9 @@ A site's weight is its declared number of examples, unless the operator chooses 
 to the outer with each listing, and the outer records what it used, so they may change during a run.
 
 A site is retired while its key is revoked, or once it has long been away. It counts again as soon as it is live.
+
+The *known* sites are those with a worker key or, on a broker without keys, with a given weight. The start waits for
+them, and a run that ends without one has failed.
 """
 
 from __future__ import annotations
@@ -74,7 +77,7 @@ class Sites:
         self._paces: dict[str, Pace] = {}
         self._plan_at = -math.inf
         self.key_names: Collection[str] | None = None
-        """The names in the allow-list, or None on a broker without keys."""
+        """The names of the worker keys in the allow-list, or None on a broker without keys."""
 
     @property
     def is_in_use(self) -> bool:
@@ -127,9 +130,31 @@ class Sites:
         return set(map(self._membership.site_of, self._ready & self._membership.live))
 
     @property
+    def known(self) -> set[str]:
+        """The sites that the run expects. A list of weights admits no others."""
+        if self.key_names is None:
+            return set(self._given)
+        names = {name for name in self.key_names if name in self._given or not self._given}
+        return names.difference(map(str.strip, self._settings.spare_keys.split(",")))
+
+    @property
     def num_awaited(self) -> int:
         """The further sites that must join before the first step."""
-        return 0 if self._has_started else max(0, self._min_sites - len(self.present))
+        if self._has_started:
+            return 0
+        return max(0, self._min_sites - len(self.present)) if self._min_sites else len(self.known - self.present)
+
+    def missing(self, given_up: Collection[str]) -> set[str]:
+        """Return the known sites that have not joined for the start, and later the sites that the model lacks.
+
+        Those are the known ones without merged work, and those of `given_up` without which the run has gone on.
+        """
+        known = self.known
+        if not self._has_started:
+            return known - self.present
+        merged = {name for name, site in self._sites.items() if site.rounds_merged}
+        away = {site for site in given_up if self._away_seconds.get(site)}
+        return (known - merged) | (away & (merged if self.key_names is None else known))
 
     def start_if_due(self) -> bool:
         """End the wait for good if enough sites are present. Return whether it ended now."""
@@ -255,6 +280,8 @@ class Sites:
             site.rounds_merged += name not in in_round
             in_round.add(name)
         self._is_changed = True
+        if any(self._sites[name].rounds_merged == 1 for name in in_round):  # a crash must not make the site missing
+            self._store()
 
     def infos(self, record: RunRecord, paces: Mapping[str, Pace] | None = None) -> tuple[SiteInfo, ...]:
         """Describe the sites for the status, sorted by name."""

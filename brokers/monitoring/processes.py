@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
@@ -38,6 +39,14 @@ class Processes:
 
     def outers(self) -> tuple[ProcessInfo, ...]:
         return tuple(one for one in self._table.values() if one.report.role == "outer")
+
+    def given_up_sites(self, site_of: Callable[[str], str]) -> set[str]:
+        """Return the sites whose last worker to report was given up. `site_of` maps a learner to its site."""
+        states = {}
+        for name, one in sorted(self._table.items(), key=lambda item: item[1].seen_unix):
+            if (report := one.report).role == "worker":
+                states[site_of(report.learner) if report.learner else name.rpartition("/")[0]] = report.state
+        return {site for site, state in states.items() if state == "abandoned"}
 
     def outer_failure(self, unleased_seconds: float, unix: float) -> ProcessInfo | None:
         """Return why the run has no outer and will get none, given the time since an outer last held a lease."""

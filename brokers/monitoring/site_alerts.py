@@ -58,7 +58,7 @@ def _share_alert(info: SiteInfo, remaining: float, factor: float) -> Alert | Non
     cause = (
         "It was away, or is much slower than the others. Give it more workers, or smaller batches."
         if actual < intended
-        else "Other sites were away, or are much slower. --min-sites holds the start until they have joined."
+        else "Other sites were away, or are much slower."
     )
     problem = f"Site {info.site} has had {actual:.0%} of the influence on the model, instead of {intended:.0%}."
     return Alert(problem, cause)

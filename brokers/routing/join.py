@@ -122,10 +122,10 @@ def _join_site(state: State, hello: Hello) -> list[Instruction]:
     if hello.role != "worker" or not state.has_sites:
         return []
     state.sites.declare(hello)
-    if state.settings.min_sites > 1:
+    if (num_sites := state.settings.min_sites or len(state.sites.known)) > 1:
         state.site_epoch.declare(hello)
     present = sorted(state.sites.present)
-    if not state.sites.start_if_due() or not state.settings.min_sites:
+    if not state.sites.start_if_due() or not num_sites:
         return []
     assert state.record is not None
     if (

@@ -19,6 +19,7 @@ from isles.brokers.routing.quarantine import quarantine_infos
 from isles.brokers.routing.state import State
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
+    LEARNERS_MAX,
     AskHeads,
     AskHistory,
     AskStatus,
@@ -171,10 +172,14 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
             warning = alert.info("patience.ineffective", "", state.unix - status.uptime_seconds)
             status = status.changed(warnings=(*status.warnings, warning)[:WARNINGS_MAX])
     if state.record is not None and state.has_sites:
+        given_up, spent = state.processes.given_up_sites(state.membership.site_of), state.privacy.spent
+        missing = state.sites.missing(given_up)
         status = status.changed(
             learners=state.sites.with_weights(status.learners, state.record),
             sites=state.site_reports.added_to(state.sites.infos(state.record, state.paces), state.record),
             sites_awaited=state.sites.num_awaited,
+            sites_needed=tuple(sorted(state.sites.known - spent)[:LEARNERS_MAX]),
+            sites_missing=tuple(sorted(missing - spent)[:LEARNERS_MAX]),
         )
     status = state.privacy.shown_in(_with_measurements(state, status))
     if message.telemetry_after is not None:

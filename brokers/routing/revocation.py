@@ -17,7 +17,8 @@ from isles.proto.messages import Channel, Error
 def apply_allow_list(state: State, event: AllowListChanged) -> list[Instruction]:
     """Install a new allow-list, and notify and end the sessions that it no longer permits."""
     state.access.allowed = event.allowed
-    state.sites.key_names = None if event.allowed is None else {key.name for key in event.allowed}
+    workers = {key.name for key in event.allowed or () if key.role == "worker"}
+    state.sites.key_names = None if event.allowed is None else workers
     state.share_memory(event.allowed)
     if event.allowed is None:
         return []

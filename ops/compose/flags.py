@@ -20,7 +20,7 @@ from isles.ops.cli.spellings import ALIAS, add_spellings
 from isles.ops.compose.inputs import inputs_of
 from isles.ops.compose.share import Setting, Share
 from isles.ops.follow.event_command import split_command
-from isles.ops.launcher.defining_site import awaited_sites, defining_data, has_private_data, waiting_flags
+from isles.ops.launcher.defining_site import awaits_all, defining_data, has_private_data, waiting_flags
 from isles.ops.launcher.run_config import (
     PER_WORKER_TASK_SETTINGS,
     WORKER_KEY,
@@ -48,7 +48,7 @@ SECTIONS: Final[Mapping[str, Sequence[str]]] = {
 """A service's name, up to the first dash -> its sections besides `log`."""
 NEW_RUN: Final = ("run", "sync", "task", "worker", "broker")
 """The sections that decide what a new run is."""
-HOME_BROKER_ONLY: Final = ("broker.health_port", "broker.websocket")
+HOME_BROKER_ONLY: Final = ("broker.health_port", "broker.spare_keys", "broker.websocket")
 """Starts of the keys that a relay does not get."""
 ON_EVENT: Final = "--on-event="
 OWN_OPTIONS: Final = ("config_file", "assignments", "keeps_history")
@@ -130,9 +130,11 @@ class Flags:
                 found[key] = Setting(key, _as_text(one, config), one.source)
         if "worker.device" in found and "evaluator.device" not in config.stated:
             found["evaluator.device"] = found["worker.device"]._replace(key="evaluator.device")
-        site_of = config.section("up", UpSettings).worker_ids if any(self.regions.values()) else {}
-        if sites := awaited_sites(config, self.regional, site_of, has_epochs=counts_in_epochs(config)):
-            found["broker.min_sites"] = Setting("broker.min_sites", str(len(sites)), "the number of regions")
+        idle = [f"worker-{region}" for region, count in self.regions.items() if not count]
+        if awaits_all(config, num_sites := len(self.regions) - len(idle), has_epochs=counts_in_epochs(config)):
+            found["broker.min_sites"] = Setting("broker.min_sites", str(num_sites), "the number of regions")
+        if spare := ",".join(filter(None, (config.section("broker", BrokerSettings).spare_keys, *idle))):
+            found["broker.spare_keys"] = Setting("broker.spare_keys", spare, "the regions without workers")
         if (weights := found.get("broker.site_weights")) and (given := parse_site_weights(weights.value)):
             # A site has the name of its key, which here is that of its service.
             aliases = {f"worker-{region}": given[region] for region in self.regions if region in given}

@@ -51,7 +51,8 @@ class EndingWatch:
             return None
         if (finished := _finished_key(status)) and finished != self._key:
             self._key, self._since = finished, now
-        situation = Situation(_finishing(view, status, now - self._since)) if finished else _unfinished(status)
+        finishing = _finishing(view, status, now - self._since) if finished else None
+        situation = Situation(finishing, missing_sites=status.sites_missing) if finished else _unfinished(status)
         if (verdict := decide(situation)) is None:
             self._key = ""
             return None

@@ -357,6 +357,8 @@ def _starting_text(view: ProgressView) -> str:
         return activities_text(view.starting)
     others = {name: activity for name, activity in view.starting.items() if activity != AWAITING_SITES}
     awaited = f"waiting for {counted(view.run.sites_awaited, 'more site')} to join"
+    if view.status is not None and view.status.sites_missing:
+        awaited += f" (missing: {', '.join(view.status.sites_missing)})"
     return f"{activities_text(others)}; {awaited}" if others else awaited
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
+
+from isles.proto.runtime.advice import advised
 
 Status = Literal["finished", "interrupted", "failed"]
 
@@ -73,7 +76,9 @@ class Situation:
     """Workers that can still train."""
     num_required: int = 0
     site_failure: Failure | None = None
-    """The last worker of a site for which all others wait."""
+    """The last worker of a site that the run needs."""
+    missing_sites: Sequence[str] = ()
+    """The sites with private data that the model would lack if the run ended now."""
     has_script_ended: bool = False
     stall: str = ""
     """Why the run counts as stalled. Only a launcher has that timeout: elsewhere, more workers may come."""
@@ -90,12 +95,22 @@ def decide(run: Situation) -> Verdict | None:
         elif finishing.is_validating and finishing.seconds < finishing.validation_seconds:
             awaited = "the last validation"
         if not (awaited and run.stall):
-            return Verdict("finished", "the budget is reached", awaited=awaited)
+            return _completed(run, "the budget is reached")._replace(awaited=awaited)
     elif (failure := run.worker_failure) is not None and run.num_workers < max(1, run.num_required):
         lack = f"--require-learners {run.num_required} cannot be met" if run.num_workers else "no worker is left"
         return Verdict("failed", failure.text if run.is_only_worker else f"{lack}: {failure.text}", failure)
     elif run.site_failure is not None:
         return Verdict("failed", run.site_failure.text, run.site_failure)
     elif run.has_script_ended:
-        return Verdict("finished", "the script has ended")
+        return _completed(run, "the script has ended")
     return Verdict("failed", run.stall) if run.stall else None
+
+
+def _completed(run: Situation, text: str) -> Verdict:
+    if not run.missing_sites:
+        return Verdict("finished", text)
+    lack = (
+        f"the run has ended without the private data of {', '.join(run.missing_sites)}. Start the missing workers and "
+        "raise the budget. To accept the model as it is, revoke each such site's key with "
+    )
+    return Verdict("failed", lack + advised("keys", "revoke", run.missing_sites[0]))

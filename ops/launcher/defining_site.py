@@ -29,19 +29,10 @@ def waiting_flags(config: Config, worker_settings: Mapping[str, str], worker: st
     return ["--await-run"] if has_private_data(config) and not defines_run else []
 
 
-def awaited_sites(
-    config: Config, worker_settings: Mapping[str, str], site_of: Mapping[str, str], *, has_epochs: bool
-) -> dict[str, list[str]]:
-    """Return the local sites with their workers, if the first step must wait for them although `--min-sites` is lower.
+def awaits_all(config: Config, num_sites: int, *, has_epochs: bool) -> bool:
+    """Return whether the first step must wait for all local sites although `--min-sites` is lower.
 
-    A site with its own data starts later and could miss a short run, and the fastest sites would set the size of an
-    epoch. `--min-sites 1` waits for nobody, and leaves that size to the defining data.
+    The fastest sites would set the size of an epoch. `--min-sites 1` leaves that size to the defining data.
     """
-    sites: dict[str, list[str]] = {}
-    for worker, site in site_of.items():
-        sites.setdefault(site, []).append(worker)
     min_sites = config.section("broker", BrokerSettings).min_sites
-    if not has_private_data(config) or min_sites == 1 or min_sites >= len(sites):
-        return {}
-    is_race = has_epochs if min_sites else any(waiting_flags(config, worker_settings, worker) for worker in site_of)
-    return sites if is_race else {}
+    return has_private_data(config) and has_epochs and 1 < min_sites < num_sites

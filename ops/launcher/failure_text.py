@@ -32,7 +32,7 @@ def failure_text(child: Child, message: str, log: PurePath) -> str:
     `message` is the error that it printed.
     """
     if child.role == "worker":
-        consequence = "It stays stopped until the run is resumed, and other workers take over its share."
+        consequence = "It stays stopped until the run is resumed."
         remedy = host_remedy(child, message)
     else:
         consequence = "Training is not affected, but there is no further validation, and no best or intermediate model."

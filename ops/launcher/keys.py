@@ -6,7 +6,7 @@ Every user of a machine can connect to loopback, but only the owner can read the
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +48,13 @@ def site_key_names(folder: Path, regions: Mapping[str, str], data: Mapping[str, 
         name = names.setdefault((region, data[worker]), region if is_first and not is_taken else worker)
         found[worker] = worker if keys.has_file(worker) else name
     return found
+
+
+def unused_keys(folder: Path, used: Collection[str]) -> list[str]:
+    """Return the other worker keys that are kept in the folder, as for an earlier start. An invite's is not."""
+    keys = KeyFolder(folder)
+    names = {key.name for key in keys.allowed() if key.role == "worker" and key.name not in used}
+    return sorted(filter(keys.has_file, names))
 
 
 def make_run_keys(folder: Path, workers: Iterable[str] = (), relays: Mapping[str, str] | None = None) -> Path:

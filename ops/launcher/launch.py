@@ -23,11 +23,12 @@ from isles.ops.follow.live import ProgressView, make_display
 from isles.ops.follow.outcome import End
 from isles.ops.follow.report import RunFailedError, print_summary
 from isles.ops.format import make_console
+from isles.ops.hosts.host_list import read_hosts
 from isles.ops.hosts.logins import Logins
-from isles.ops.launcher.defining_site import awaited_sites, has_private_data, waiting_flags
+from isles.ops.launcher.defining_site import awaits_all, has_private_data, waiting_flags
 from isles.ops.launcher.gpus import num_required
 from isles.ops.launcher.host_plans import HostPlanner
-from isles.ops.launcher.keys import make_run_keys, site_key_names
+from isles.ops.launcher.keys import make_run_keys, site_key_names, unused_keys
 from isles.ops.launcher.prepare import derived_keys
 from isles.ops.launcher.relays import write_relay_settings
 from isles.ops.launcher.remote_workers import RemoteWorkers
@@ -48,7 +49,6 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.rules.automatic import automatic_keys
-from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback
@@ -191,9 +191,8 @@ class Launch:
         policy.host_file = settings.hosts[1:] if settings.hosts.startswith("@") else ""
         view = self._view(policy, clock.now())
         lines = {name: line for name, (_, line) in children.items()}
-        policy.awaited_sites = self._awaited_sites()
-        if policy.awaited_sites:
-            lines["broker"] += ["--min-sites", str(len(policy.awaited_sites))]
+        policy.site_of = key_names(self.folder, self.config, self.state)
+        lines["broker"] += self._site_flags(set(policy.site_of.values()))
         chaos = self._chaos_session(lines, policy)
         display = make_display(make_console(), is_silent=self.is_json)
         follower = Follower(self.folder, poller, view, display, events=self.events, logger=logger, clock=clock)
@@ -221,11 +220,13 @@ class Launch:
         log = folder.log(culprit) if self._task else folder.errors(culprit)  # a script writes no structured log
         return replace(end, text=end.text + (f": {output}" if output else "") + f" (more in {log})")
 
-    def _awaited_sites(self) -> dict[str, list[str]]:
-        if self.script or (self.record is not None and PRIVATE_SITES not in self.record.features):
-            return {}
-        keys, has_epochs = key_names(self.folder, self.config, self.state), bool(self.folder.read_epoch_size())
-        return awaited_sites(self.config, self.state.worker_settings, keys, has_epochs=has_epochs)
+    def _site_flags(self, local: set[str]) -> list[str]:
+        """Tell the broker which sites to expect, in case the data is private."""
+        hosts = read_hosts(self.config.section("up", UpSettings).hosts)
+        given = self.config.section("broker", BrokerSettings).spare_keys
+        spare = filter(None, (given, *unused_keys(self.folder.keys, {*local, *hosts})))
+        is_raised = awaits_all(self.config, len(local), has_epochs=bool(self.folder.read_epoch_size()))
+        return ["--spare-keys", ",".join(spare), *(["--min-sites", str(len(local))] if is_raised else [])]
 
     def _process_settings(self, lines: dict[str, list[str]]) -> ProcessSettings:
         up = self.config.section("up", UpSettings)

@@ -85,6 +85,9 @@ class Observed:
     steps: Mapping[str, int] = field(default_factory=dict)
     not_finite: frozenset[str] = frozenset()
     """The learners that keep computing NaN."""
+    sites_needed: Sequence[str] = ()
+    sites_missing: Sequence[str] = ()
+    """As in the status."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,8 +197,11 @@ class RestartPolicy:
     _asked_at: float | None = None
     """Time of the latest status request that found a run."""
     _completed_at: float | None = None
-    awaited_sites: Mapping[str, list[str]] = field(default_factory=dict)
-    """Site -> its workers, for the local sites that the launcher makes the broker wait for. Empty after the wait."""
+    site_of: Mapping[str, str] = field(default_factory=dict)
+    """Worker -> the name of its key, where that may differ from its own."""
+    _sites_needed: Sequence[str] = ()
+    _sites_missing: Sequence[str] = ()
+    _awaits_sites: bool = False
     _is_validating: bool = False
     _stages: list[Role | Literal["finalize"]] = field(default_factory=list)
     _is_stage_begun: bool = False
@@ -360,8 +366,8 @@ class RestartPolicy:
             self.rounds, self._progressed_at = observed.rounds, now
             self._cycle_seconds, self._reconnect_deadline = 0.0, None
         self._is_validating = observed.is_validating and observed.progress >= 1
-        if not observed.sites_awaited:
-            self.awaited_sites = {}
+        self._sites_needed, self._sites_missing = observed.sites_needed, observed.sites_missing
+        self._awaits_sites = bool(observed.sites_awaited)
         if observed.sites_awaited or self._is_validating:
             self._progressed_at, self._reconnect_deadline = now, None
         self._cycle_seconds = max(self._cycle_seconds, observed.cycle_seconds)
@@ -506,7 +512,7 @@ class RestartPolicy:
 
         A script can reach the budget and exit between two status requests.
         """
-        ended_at = max(child.ended_at for child in self.children.values() if child.role == "worker")
+        ended_at = max((child.ended_at for child in self.children.values() if child.role == "worker"), default=0.0)
         return self._asked_at is None or self._asked_at > ended_at or now - ended_at >= self.drain_seconds
 
     def _has_lost_evaluator(self) -> bool:
@@ -521,26 +527,29 @@ class RestartPolicy:
         workers = [child for child in self.children.values() if child.role == "worker" and child.host != "removed"]
         failed = [child for child in workers if child.failure or (child.is_absent and child.host == "unusable")]
         unseen = [child for child in workers if child.host == "unreachable" and not child.has_started]
-        worker_failure = site_failure = None
-        if failed and not self._expects_invited:
-            last = max(failed, key=lambda child: child.ended_at)
-            unusable = Failure("", f"cannot use the host {last.name}: {last.host_error}")
-            worker_failure = Failure(last.name, last.failure) if last.failure else unusable
-        for site, names in self.awaited_sites.items():
-            if site_failure is None and all(self.children[name].failure for name in names):
-                text = f"site {site} cannot join (--min-sites 1 starts without it): {self.children[names[0]].failure}"
-                site_failure = Failure(names[0], text)
         return Situation(
             finishing=self._finishing(now),
             vital_failure=None if vital is None else Failure(vital.name, vital.failure),
-            worker_failure=worker_failure,
+            worker_failure=_last_failure(failed) if failed and not self._expects_invited else None,
             is_only_worker=len(workers) <= 1,
             num_workers=len(workers) - len(failed) - len(unseen) + len(self._invited),
             num_required=self.num_required,
-            site_failure=site_failure,
+            site_failure=self._site_failure(workers, failed),
+            missing_sites=self._sites_missing,
             has_script_ended=self.has_script and self._have_workers_ended() and self._is_current(now),
             stall=self._stall(now),
         )
+
+    def _site_failure(self, workers: Sequence[Child], failed: Sequence[Child]) -> Failure | None:
+        """Return the end of a needed site's last worker. Only a later status shows whether its key was revoked."""
+        done = [child for child in workers if child.is_done and self.has_script and self._awaits_sites]
+        ended = {child.name for child in (*failed, *done) if child.ended_at < (self._asked_at or 0.0)}
+        for site in self._sites_needed if ended else ():
+            own = [child for child in workers if self.site_of.get(child.name, child.name) == site]
+            if own and all(child.name in ended for child in own):
+                name, text = _last_failure(own)
+                return Failure(name, f"site {site} has no worker left, and no other has its private data: {text}")
+        return None
 
     def _finishing(self, now: float) -> Finishing | None:
         if self._completed_at is None:
@@ -552,7 +561,7 @@ class RestartPolicy:
         is_over = not self._invited and all(one.is_done or one.failure or _is_quarantined(one) for one in workers)
         return Finishing(
             seconds=now - self._completed_at,
-            has_workers=is_saving or not is_over,
+            has_workers=is_saving or not is_over or (bool(self._sites_missing) and not self._is_current(now)),
             leave_seconds=math.inf if is_saving else self.drain_seconds,
             is_validating=self._is_validating and not is_over,  # the evaluator has its own stage
             validation_seconds=self.stall_seconds,
@@ -588,6 +597,13 @@ class RestartPolicy:
         self.text, self._has_ended = text, True
         kills: list[Instruction] = [Kill(child.name) for child in self.children.values() if child.is_running]
         return [*kills, End("interrupted", text, has_lost_evaluator=self._has_lost_evaluator())]
+
+
+def _last_failure(failed: Sequence[Child]) -> Failure:
+    last = max(failed, key=lambda child: child.ended_at)
+    if last.failure or last.is_done:
+        return Failure(last.name, last.failure or f"{last.name} ended before the first step")
+    return Failure("", f"cannot use the host {last.name}: {last.host_error}")
 
 
 def _is_saving(child: Child) -> bool:

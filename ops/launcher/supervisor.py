@@ -237,6 +237,8 @@ class Supervisor:
             automatic_cycle_seconds(status),
             work,
             sites_awaited=status.sites_awaited,
+            sites_needed=status.sites_needed,
+            sites_missing=status.sites_missing,
             is_validating=self._poller.view is not None and awaits_workers_validation(self._poller.view),
             steps={learner.learner: learner.steps for learner in status.learners},
             not_finite=frozenset(alert.subject for alert in status.warnings if alert.name == "learner.not_finite"),

@@ -128,7 +128,8 @@ def cooldown_text(state: RunState) -> str:
 
 
 def awaited_sites_text(status: Status) -> str:
-    return f"Waiting for {counted(status.sites_awaited, 'more site')} to join before the first step."
+    text = f"Waiting for {counted(status.sites_awaited, 'more site')} to join before the first step."
+    return f"{text} Missing: {', '.join(status.sites_missing)}." if status.sites_missing else text
 
 
 def automatic_cycle_seconds(status: Status) -> float:

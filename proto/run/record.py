@@ -538,7 +538,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     epochs: Positive | None = None
     """With private data: the epochs from which the budget was derived, if it was."""
     tokens_per_epoch: Annotated[int, Field(ge=0, le=BUDGET_MAX)] = 0
-    """With private data: the size of an epoch, or 0. The broker extends it to the sites of `--min-sites`."""
+    """With private data: the size of an epoch, or 0. The broker extends it to the sites that it awaits."""
     labels: Annotated[str, StringConstraints(max_length=LABELS_CHARACTERS_MAX)] = ""
     """The label names that the model of a script or a custom task states, one per line in the order of its outputs."""
     has_random_validation: bool = False

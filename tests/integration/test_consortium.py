@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import sys
 
 import pytest
 
@@ -101,3 +102,45 @@ def test_an_epoch_covers_both_sites_and_the_labels_are_the_operators(small_run, 
     again = run.isles("up", run.run_dir, "--epochs=2")
     assert again.returncode == 0, again.stderr
     assert read_record(run.run_dir / "store") == record
+
+
+SITE_SCRIPT = """
+import pathlib, time, torch
+from isles import Learner
+
+model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(4)))
+optimizer = torch.optim.AdamW(model.parameters())
+with Learner(model, optimizer, private_data=True, num_examples=100, batch_size=4) as learner:
+    while not learner.budget_reached:
+        if pathlib.Path(f"{learner.name}.broken").exists():
+            raise ValueError("a column is missing")
+        model(torch.randn(4, 4)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        learner.step(tokens=4)
+        time.sleep(1 if any(pathlib.Path().glob("*.broken")) else 0.05)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_a_run_fails_without_one_of_its_sites_until_that_returns_or_is_revoked(small_run, tmp_path):
+    def up():
+        flags = ("--workers=north=1,south=1", "--tokens=600", "--", sys.executable, "train.py")
+        return small_run.isles("up", small_run.run_dir, *flags)
+
+    (tmp_path / "train.py").write_text(SITE_SCRIPT)
+    (broken := tmp_path / "south-0.broken").touch()
+    result = up()
+    assert (result.returncode, "site south-0 has no worker left" in result.stderr) == (1, True), result.stderr
+
+    broken.unlink()
+    assert small_run.isles("invite", small_run.run_dir, "--region=eu", "--name=clinic").returncode == 0
+    result = up()
+    assert (result.returncode, "without the private data of clinic." in result.stderr) == (1, True), result.stderr
+    assert small_run.contributors() == {"north-0", "south-0"}
+    assert (small_run.run_dir / "model.safetensors").exists()
+
+    assert small_run.isles("keys", "revoke", "clinic", "--keys", small_run.run_dir / "keys").returncode == 0
+    result = up()
+    assert result.returncode == 0, result.stderr

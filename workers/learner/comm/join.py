@@ -192,7 +192,7 @@ class Joiner:
         while num_awaited := (welcome := self._say_hello()).sites_awaited:
             if num_awaited != num_logged:
                 num_logged = num_awaited
-                text = f"Waiting for {counted(num_awaited, 'more site')} to join (the broker's --min-sites)."
+                text = f"Waiting for {counted(num_awaited, 'more site')} to join. The run's status names them."
                 self._progress_log.info("sites.awaited", num_awaited=num_awaited, text=text)
             self._poll_until(_is_start, RUN_POLL_SECONDS)
         return replace(joined, welcome=welcome, record=welcome.run_record or joined.record)  # the budget may have grown

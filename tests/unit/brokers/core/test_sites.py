@@ -170,6 +170,15 @@ def test_the_start_waits_for_live_sites_whose_model_matches_and_never_waits_agai
     assert run.join("north-1", 300).answer.sites_awaited == 0
 
 
+def test_without_keys_the_sites_with_a_weight_are_awaited_and_needed(consortium):
+    run = consortium(site_weights="founder=1,north=2,south=1")
+    north = run.join("north-1", 300)
+    assert (north.answer.sites_awaited, run.status.sites_missing) == (2, ("founder", "south"))
+    run.join("south-1", 100), run.join("founder-1", 100)
+    run.merge(north)
+    assert (run.status.sites_awaited, run.status.sites_missing) == (0, ("founder", "south"))
+
+
 def test_shares_and_passes_survive_a_restart_and_raise_alerts(consortium):
     run = consortium()
     north, south = run.join("north-1", 10, batch_size=4), run.join("south-1", 90, batch_size=4)

@@ -162,9 +162,9 @@ def test_a_region_with_its_own_private_data_does_not_validate_on_the_operators()
     assert [variables(text, f"worker-{region}")["ISLES_TASK__EVAL_DATA"] for region in ("us", "eu")] == ["held-out", ""]
 
 
-def test_the_broker_awaits_regions_with_their_own_data_and_knows_their_weights():
+def test_the_broker_awaits_only_regions_with_workers_and_knows_their_weights():
     found = variables("--private-data --data main --set worker.eu.data=south --site-weights us=2,eu=1", "broker")
-    assert found["ISLES_BROKER__MIN_SITES"] == "2"
+    assert found["ISLES_BROKER__SPARE_KEYS"] == "worker-asia"
     assert found["ISLES_BROKER__SITE_WEIGHTS"].startswith("worker-us=2.0,worker-eu=1.0")
 
 

@@ -163,3 +163,9 @@ def test_a_worker_that_waits_out_an_outage_is_an_alert_and_no_ending():
 def test_another_run_with_as_many_rounds_has_another_ending():
     view = view_of(run_state=FINAL)
     assert EndingWatch().judge(view, 0.0).key != EndingWatch().judge(replace(view, store="t"), 0.0).key
+
+
+@pytest.mark.parametrize(("missing", "status"), [((), "finished"), (("clinic",), "failed")])
+def test_a_final_model_that_lacks_a_site_is_a_failure(missing, status):
+    end = EndingWatch().judge(view_of(run_state=FINAL, sites_missing=missing), 0.0).end
+    assert (end.status, "isles keys revoke clinic" in end.text) == (status, bool(missing))

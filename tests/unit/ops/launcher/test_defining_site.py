@@ -5,12 +5,11 @@ from threading import Event
 
 import pytest
 
-from isles.ops.launcher.defining_site import awaited_sites, waiting_flags
+from isles.ops.launcher.defining_site import awaits_all, waiting_flags
 from isles.ops.launcher.prepare import prepare
-from isles.ops.launcher.restart_policy import ChildExited, Observed, RestartPolicy
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
-from isles.proto.errors import ConfigError, OutOfMemoryError
+from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import ListLogger
 from isles.workers.trainer.training import await_run
 from support.text_classifiers import save_classifier, write_table
@@ -42,29 +41,11 @@ def test_a_waiting_worker_outlasts_the_join_timeout_although_it_has_a_budget(mon
 
 
 @pytest.mark.parametrize(
-    ("min_sites", "has_epochs", "has_own_data", "count"),
-    [
-        (0, False, True, 3),
-        (0, True, False, 0),
-        (1, True, True, 0),
-        (2, True, False, 3),
-        (2, False, True, 0),
-        (4, True, True, 0),
-    ],
+    ("min_sites", "has_epochs", "is_raised"),
+    [(0, True, False), (1, True, False), (2, True, True), (2, False, False), (4, True, False)],
 )
-def test_every_local_site_is_awaited_where_their_order_would_matter(min_sites, has_epochs, has_own_data, count):
-    config, own = config_of(f"broker.min_sites={min_sites}"), {"eu-0.data": "eu.csv"} if has_own_data else {}
-    site_of = {"us-0": "us", "eu-0": "eu", "ap-0": "ap"}
-    assert len(awaited_sites(config, own, site_of, has_epochs=has_epochs)) == count
-
-
-@pytest.mark.parametrize(("num_awaited", "status"), [(1, "failed"), (0, None)])
-def test_a_site_that_is_given_up_ends_the_run_only_while_it_is_awaited(num_awaited, status):
-    policy = RestartPolicy.of([("us-0", "worker"), ("eu-0", "worker")], drain_seconds=1, stall_seconds=0)
-    policy.awaited_sites = {"us": ["us-0"], "eu": ["eu-0"]}
-    policy.handle(Observed(0.0, 0, 0.0, {}, sites_awaited=num_awaited), 0.0)
-    policy.handle(ChildExited("eu-0", OutOfMemoryError.exit_code), 1.0)
-    assert policy.status == status
+def test_every_local_site_is_awaited_where_their_order_would_matter(min_sites, has_epochs, is_raised):
+    assert awaits_all(config_of(f"broker.min_sites={min_sites}"), 3, has_epochs=has_epochs) == is_raised
 
 
 @pytest.mark.long
