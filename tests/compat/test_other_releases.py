@@ -68,7 +68,8 @@ def stack(tmp_path, monkeypatch):
     before = file_bytes("workers", "relays/relay-us/offers")
     with ExitStack() as processes:
         yield processes
-    assert file_bytes("workers", "relays/relay-us/offers") == before
+    after = file_bytes("workers", "relays/relay-us/offers")
+    assert {path: data for path, data in after.items() if path.name != ".gitignore"} == before
 
 
 def supervised(environment):

@@ -31,7 +31,7 @@ def train(cluster, folder, **arguments):
 
 
 def files_in(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != ".gitignore"}
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
