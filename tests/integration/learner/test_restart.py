@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -14,6 +15,7 @@ from isles.proto.client.protocol import Client
 from isles.proto.errors import ConfigError
 from isles.proto.messages import AskVersion
 from isles.proto.observability.logs import ListLogger
+from isles.workers.learner.checkpoint import COUNTERS_NAME
 
 
 def test_restart_resumes_from_the_checkpoint(cluster: Any, tmp_path: Path) -> None:
@@ -46,7 +48,8 @@ def test_a_rare_checkpoint_does_not_make_a_restart_repeat_merged_steps(cluster: 
     first.learner.start()
     first.train_to(2)
     num_merged = first.learner.num_steps
-    first.train_to(5)
+    path = tmp_path / COUNTERS_NAME
+    first.train_until(lambda: path.exists() and json.loads(path.read_text().split()[1])["num_steps"] > num_merged)
     first.learner.close()
     assert not (tmp_path / "checkpoint.json").exists()
     with cluster.make(checkpoint_dir=tmp_path) as second:
