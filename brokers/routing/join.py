@@ -159,7 +159,10 @@ def _starts_error(state: State, hello: Hello, key_name: str) -> Error | None:
 def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
     """Return the error and log events for a client whose state belongs to another store."""
     if hello.store in state.replaced_stores:
-        following = f"Start it with `isles supervise --hold`, or with another checkpoint folder. {KEEP_LEDGER}"
+        following = (
+            "Start it with ISLES_WORKER__FOLLOW_ANY_RUN=true or another checkpoint folder, and without a state that "
+            f"its script has saved in that run. {KEEP_LEDGER}"
+        )
         remedy = following if hello.role == "worker" else "Start it again."
         return Error(code="run", text=f"A new run has replaced that of {hello.role} {hello.id}. {remedy}"), []
     emptying = (

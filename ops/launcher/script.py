@@ -60,19 +60,28 @@ def default_run_dir(command: Sequence[str]) -> Path:
 
 def check_script(command: Sequence[str], requested: Config, other_flags: Sequence[str]) -> None:
     """Raise ConfigError if the command cannot be used, or if a setting or any of `other_flags` cannot reach it."""
-    program = " ".join(Path(word).name for word in takewhile(lambda word: not word.endswith((".py", ".sh")), command))
-    for launcher in RANK_LAUNCHERS:
-        if f" {launcher} " in f" {program} ":
-            raise ConfigError(
-                f"Cannot run `{launcher}` under `isles up`, which starts the ranks itself. Use "
-                "`isles up --ranks N -- python train.py`."
-            )
+    if launcher := rank_launcher(command):
+        raise ConfigError(
+            f"Cannot run `{launcher}` under `isles up`, which starts the ranks itself. Use "
+            "`isles up --ranks N -- python train.py`."
+        )
     if shutil.which(command[0]) is None:
         raise ConfigError(f"Cannot run {command[0]!r}: no such program. Write it as in `isles up -- python train.py`.")
-    unused = list(other_flags)
     on_hosts = ["worker.broker_timeout_seconds"] if requested.section("up", UpSettings).hosts else []
+    check_reach(requested, other_flags, on_hosts)
+
+
+def rank_launcher(command: Sequence[str]) -> str:
+    """Return the one of `RANK_LAUNCHERS` that a command runs, or an empty string."""
+    program = " ".join(Path(word).name for word in takewhile(lambda word: not word.endswith((".py", ".sh")), command))
+    return next((launcher for launcher in RANK_LAUNCHERS if f" {launcher} " in f" {program} "), "")
+
+
+def check_reach(requested: Config, other_flags: Sequence[str], passed_keys: Sequence[str]) -> None:
+    """Raise ConfigError for `other_flags`, or a setting that a script would ignore and that is not in `passed_keys`."""
+    unused = list(other_flags)
     for key, override in requested.stated.items():
-        is_built_in = key.partition(".")[0] in BUILT_IN_SECTIONS and key not in (*RUN_KEYS, *on_hosts)
+        is_built_in = key.partition(".")[0] in BUILT_IN_SECTIONS and key not in (*RUN_KEYS, *passed_keys)
         wants_evaluator = key == "up.has_evaluator" and requested.section("up", UpSettings).has_evaluator
         if is_built_in or wants_evaluator or key == "up.parallel":
             unused.append(f"{override.source}: {key}")
@@ -126,6 +135,7 @@ def plan_script(
             "worker.id": worker,
             "worker.region": region,
             "worker.checkpoint_dir": folder.workers.resolve(),
+            "worker.follow_any_run": "true",  # for a script with a checkpoint folder of its own
         }
         variables[worker] = {
             variable_name(key): str(value) for key, value in (shared | own).items() if value is not None

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.link_warnings import LinkWarnings
+from isles.proto.config.loader import variable_name
 from isles.proto.messages import Report
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
-from isles.proto.observability.logs import identify, make_logger
+from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run.features import AUTO_INTERVAL
 from isles.proto.run.manifest import summarize_roles
 from isles.proto.run.record import Budget, RunRecord
@@ -31,10 +35,13 @@ from isles.workers.learner.comm.fingerprints import check_corpus, check_script
 from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times, with_origin
 from isles.workers.learner.comm.join_progress import await_heads
 from isles.workers.learner.comm.learner_id import acquire_identity
+from isles.workers.learner.comm.next_run import NextRun
 from isles.workers.learner.comm.run_progress import RunProgress, warn_if_ignored
+from isles.workers.learner.comm.run_record import read_status
 from isles.workers.learner.comm.script_fingerprints import script_fingerprints
 from isles.workers.learner.comm.script_settings import script_settings
 from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.environment import worker_settings
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.privacy.ledger_places import ledger_places
@@ -62,8 +69,17 @@ WantedBudget = Callable[[Budget, RunRecord], Budget]
 
 
 def lock_identity(options: Options, should_stop: Callable[[], bool]) -> IdentityLock:
-    """Return the learner's ID and checkpoint folder. Raises what `acquire_identity` raises."""
+    """Return the learner's ID and checkpoint folder. Raises what `acquire_identity` and `NextRun` raise."""
+
+    def enter(folder: Path) -> None:
+        if options.connect is None and not options.hello.store:  # the built-in trainer has chosen its run
+            status = partial(read_status, options.route, options.join_timeout_seconds, should_stop)
+            log, settings = options.log or _default_log(options.hello.id), worker_settings("follow_any_run")
+            NextRun(settings, status, log, keeps_all=bool(options.local_tensors)).enter(folder)
+
     if options.owns_checkpoint_dir:
+        if options.checkpoint_dir is not None:
+            enter(options.checkpoint_dir)
         return IdentityLock(options.hello.id, options.checkpoint_dir)
     return acquire_identity(
         options.hello.id,
@@ -72,7 +88,13 @@ def lock_identity(options: Options, should_stop: Callable[[], bool]) -> Identity
         region=options.hello.region,
         timeout_seconds=options.join_timeout_seconds,
         should_stop=should_stop,
+        on_locked=enter,
     )
+
+
+def _default_log(name: str) -> Logger:
+    level = os.environ.get(variable_name("log.level"), "")
+    return make_logger("worker", name or "worker", level=level if level in ("debug", "info", "error") else "warning")
 
 
 class Startup:
@@ -99,7 +121,7 @@ class Startup:
         self._hello = options.hello
         if not options.hello.id:
             self._hello = options.hello.model_copy(update={"id": identity.name, "rejoin": identity.rejoin})
-        self.log = options.log or make_logger("worker", self._name, level="warning")
+        self.log = options.log or _default_log(self._name)
         """The learner's logger."""
         identify(self.log, region=self._hello.region)
         HOP_FAILURES.log_with(self.log.warning)

@@ -6,13 +6,13 @@ import json
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
 
 import torch
 
 from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.workers.learner.comm.next_run import SAVED_PLAN
 from isles.workers.learner.extras import require_extra
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.tasks.base import BaseTask
@@ -22,9 +22,6 @@ from isles.workers.trainer.training.memory_estimate import StepShape
 from isles.workers.trainer.training.memory_plan import MemoryPlan, MemoryPlanner, initial_plan
 from isles.workers.trainer.training.parallel.ranks import Ranks
 from isles.workers.trainer.training.precision import choose_precision
-
-SAVED_PLAN: Final = "memory-plan-{rank}.json"
-"""In the checkpoint folder: the plan with which a rank restarts after it ran out of memory."""
 
 
 def make_planner(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,6 +19,7 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
+from isles.proto.messages import Status
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.forwarding import HOME_VARIABLE
@@ -26,6 +28,7 @@ from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import KEPT_ELSEWHERE, Budget, RunRecord, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.learner_id import acquire_identity
+from isles.workers.learner.comm.next_run import NextRun
 from isles.workers.learner.comm.run_record import read_run_record, read_status
 from isles.workers.learner.identity import IdentityLock, learner_seed
 from isles.workers.learner.seeding import worker_seed
@@ -37,12 +40,12 @@ from isles.workers.learner.tensors.optimizers import single_optimizer
 from isles.workers.sampling.stream import DataStream, as_stream
 from isles.workers.trainer.models.overflow import Fp16OverflowError
 from isles.workers.trainer.tasks.base import BaseTask
-from isles.workers.trainer.tasks.sharing import older_data_rules
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import SOURCES, older_data_rules
 from isles.workers.trainer.training.await_run import read_or_await
 from isles.workers.trainer.training.batch_advice import BatchShape, batch_size_advice
 from isles.workers.trainer.training.device_memory import release_cache
 from isles.workers.trainer.training.memory_fit import MemoryFit
-from isles.workers.trainer.training.next_run import NextRun
 from isles.workers.trainer.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.trainer.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
 from isles.workers.trainer.training.precision import AUTOCAST_DTYPES, choose_precision
@@ -72,6 +75,7 @@ from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, Trai
 
 LOCKSTEP_SETTINGS: Final = set(names_with(WorkerSettings, Trait.LOCKSTEP))
 """Worker settings on which the training loop branches."""
+MODEL_SETTINGS: Final = [name for pair in SOURCES.items() if pair[0] not in TaskSettings.data_fields() for name in pair]
 
 
 def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
@@ -93,7 +97,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         with join_ranks(num_ranks, device) as ranks, explain_out_of_memory(device), ExitStack() as locks:
             set_threads(settings.threads, ranks)
             status = partial(read_status, settings.route, settings.join_timeout_seconds, should_stop.is_set)
-            next_run = NextRun(config, status, logger)
+            next_run = next_run_of(config, status, logger)
             identity = _share_identity(settings, should_stop, ranks, locks, next_run)
             identify(logger, name=identity.name + (f".rank{ranks.rank}" if ranks.rank else ""), region=settings.region)
             _Worker(config, settings, logger, should_stop, identity, next_run, device, ranks).work()
@@ -101,6 +105,11 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         if not should_stop.is_set():
             raise
     return 0
+
+
+def next_run_of(config: Config, status: Callable[[], Status], logger: Logger) -> NextRun:
+    settings, trusts_code = config.section("worker", WorkerSettings), own_task_settings(config).get("trust_remote_code")
+    return NextRun(settings, status, logger, model_settings=MODEL_SETTINGS, trusts_code=bool(trusts_code))
 
 
 def _share_identity(

@@ -11,7 +11,6 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import (
@@ -25,13 +24,13 @@ from isles.proto.messages import Workload
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
+from isles.workers.learner.comm.next_run import NextRun
 from isles.workers.learner.identity import IdentityLock, learner_seed
 from isles.workers.learner.leases import STALL_SECONDS, PeerStallWatch
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.shards import ShardPlan, ShardReader
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.settings import TaskSettings
-from isles.workers.trainer.training.next_run import NextRun
 from isles.workers.trainer.training.run_task import explicit_settings, make_task, shared_task_settings
 from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 from isles.workers.trainer.training.worker import _Worker, rate_fractions
@@ -425,7 +424,7 @@ class ScriptedWorker(_Worker):
 
 
 def scripted_worker(*outcomes: str | Exception, finds: list[RunRecord | None]) -> ScriptedWorker:
-    next_run = NextRun(resolve(section_models()), lambda: pytest.fail("this worker follows no run"), ListLogger())
+    next_run = NextRun(WorkerSettings(), lambda: pytest.fail("this worker follows no run"), ListLogger())
     worker = ScriptedWorker(
         resolve({}), WorkerSettings(), ListLogger(), Event(), IdentityLock("us-0"), next_run, torch.device("cpu")
     )

@@ -9,8 +9,10 @@ import pytest
 from isles.ops.cli.options import load_config
 from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run.features import PRIVATE_SITES
+from isles.workers.learner.comm import next_run
 from isles.workers.learner.settings import HELD_VARIABLE
-from isles.workers.trainer.training import await_run, next_run
+from isles.workers.trainer.training import await_run
+from isles.workers.trainer.training.worker import next_run_of
 
 TRUSTS = "task.trust_remote_code=true"
 
@@ -34,7 +36,7 @@ def join(tmp_path, monkeypatch):
     def start(status, *assignments, slot="slot"):
         config = load_config(("worker", "run", "task"), file=None, stated=[], assignments=assignments)
         (folder := tmp_path / slot).mkdir(exist_ok=True)
-        worker = next_run.NextRun(config, lambda: status, Mock())
+        worker = next_run_of(config, lambda: status, Mock())
         worker.enter(folder)
         worker.admit(status)
         for name in {"checkpoint.json", "identity.json", "privacy.json"} - {path.name for path in folder.iterdir()}:

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from pydantic import BaseModel, ValidationError
 
-from isles.proto.config.loader import Config
 from isles.proto.errors import ConfigError, RefusedError, UsageError
 from isles.proto.messages import Status
 from isles.proto.observability.disclosure import OTHER_CODE_TEXT, PRIVATE_RUN_TEXT
@@ -25,16 +25,13 @@ from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.checkpoint import INDEX_NAME, origin_of
 from isles.workers.learner.identity import IDENTITY_NAME
 from isles.workers.learner.settings import HELD_VARIABLE, WorkerSettings
-from isles.workers.trainer.tasks.settings import TaskSettings
-from isles.workers.trainer.tasks.sharing import SOURCES
-from isles.workers.trainer.training.memory_fit import SAVED_PLAN
-from isles.workers.trainer.training.run_task import own_task_settings
 
 NOTE_NAME: Final = "last-run.json"
 EARLIER_PREFIX: Final = "earlier-"
-RUN_FILES: Final = (IDENTITY_NAME, SAVED_PLAN.format(rank="*"), "checkpoint-*", INDEX_NAME)
+SAVED_PLAN: Final = "memory-plan-{rank}.json"
+"""In the checkpoint folder: the plan with which a rank of the built-in trainer restarts after it ran out of memory."""
+RUN_FILES: Final = (IDENTITY_NAME, SAVED_PLAN.format(rank="*"), "checkpoint-*.*", INDEX_NAME)
 """The files that belong to one run. The index moves last, so that an interrupted move is repeated."""
-MODEL_SETTINGS: Final = [name for pair in SOURCES.items() if pair[0] not in TaskSettings.data_fields() for name in pair]
 
 
 class Consent(BaseModel):
@@ -46,8 +43,8 @@ class Consent(BaseModel):
     """The model's repositories and commits. None if unknown."""
 
     @classmethod
-    def to(cls, record: RunRecord, store: str) -> Consent:
-        model = {name: str(value) for name in MODEL_SETTINGS if (value := record.task_settings.get(name))}
+    def to(cls, record: RunRecord, store: str, model_settings: Sequence[str]) -> Consent:
+        model = {name: str(value) for name in model_settings if (value := record.task_settings.get(name))}
         return cls(store=store, has_private_data=PRIVATE_SITES in record.features, model=model)
 
 
@@ -62,13 +59,31 @@ class Note(BaseModel):
 
 
 class NextRun:
-    """Does nothing, except under `isles supervise --hold` or with `--follow-any-run`. Use it on rank 0."""
+    """Does nothing, except under `isles supervise --hold` or with `--follow-any-run`. Use it on rank 0.
 
-    def __init__(self, config: Config, read_status: Callable[[], Status], logger: Logger) -> None:
+    Args:
+        settings: The worker's settings.
+        read_status: Asks the broker.
+        logger: Is told when the worker follows.
+        model_settings: The task settings that name the model's repositories and commits.
+        trusts_code: Whether the worker runs the code in those.
+        keeps_all: Never delete an earlier checkpoint, which may hold the only copy of local tensors.
+    """
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        read_status: Callable[[], Status],
+        logger: Logger,
+        *,
+        model_settings: Sequence[str] = (),
+        trusts_code: bool = False,
+        keeps_all: bool = False,
+    ) -> None:
         self.store = ""
         """The only store that this process may join, once that is known."""
-        self._settings = config.section("worker", WorkerSettings)
-        self._trusts_code = bool(own_task_settings(config).get("trust_remote_code"))
+        self._settings = settings
+        self._model_settings, self._trusts_code, self._keeps_all = model_settings, trusts_code, keeps_all
         self._is_enabled = self._settings.follow_any_run or HELD_VARIABLE in os.environ
         self._read_status = read_status
         self._logger = logger
@@ -87,11 +102,13 @@ class NextRun:
         """Set aside what a locked checkpoint folder holds of a run that is over. Raises as `admit` does."""
         if not self._is_enabled or not (status := self._read_status()).store_id:
             return
+        with suppress(OSError):  # `_save` reports it
+            folder.mkdir(parents=True, exist_ok=True)
         note, origin = _read_note(folder), origin_of(folder)[1]
         if origin and origin != note.store:
             note = Note(store=origin, consent=Consent(store=origin))
         # A replica in a new folder has no more rights than the others.
-        notes = [note, *(one for one in map(_read_note, folder.parent.iterdir()) if self._is_replica(one))]
+        notes = [note, *(one for one in map(_read_note, folder.parent.glob("*")) if self._is_replica(one))]
         # A worker that never saw a run's record was still started for that run alone.
         awaited = [Consent(store=one.store) for one in notes if one.store]
         self._consents = [one.consent for one in notes if one.consent] or awaited or self._consents
@@ -105,7 +122,7 @@ class NextRun:
         self._save()
         self._check(status)
         if note.store not in ("", status.store_id):
-            _set_aside(folder, note.store, is_replaced=note.store in status.replaced_stores)
+            _set_aside(folder, note.store, may_delete=note.store in status.replaced_stores and not self._keeps_all)
             text = "Its last run is over, so this worker joins the next one."
             self._logger.info("run.followed", store=status.store_id, text=text)
         self.admit(status)
@@ -131,7 +148,7 @@ class NextRun:
         self._save()
 
     def note_created(self, record: RunRecord) -> None:
-        self._consents.append(Consent.to(record, self.store))
+        self._consents.append(Consent.to(record, self.store, self._model_settings))
         self._note.consent = self._consents[-1]
         self._save()
 
@@ -146,7 +163,7 @@ class NextRun:
         """Return the consent to the broker's run, if it has one. Raises ConfigError."""
         if status.run_record is None:
             return None
-        run = Consent.to(status.run_record, status.store_id)
+        run = Consent.to(status.run_record, status.store_id, self._model_settings)
         if self._settings.follow_any_run or any(one.store == run.store for one in self._consents):
             return run
         if self._consents and any(one.has_private_data for one in (run, *self._consents)):
@@ -172,7 +189,7 @@ def _read_note(folder: Path) -> Note:
         return Note()
 
 
-def _set_aside(folder: Path, store: str, *, is_replaced: bool) -> None:
+def _set_aside(folder: Path, store: str, *, may_delete: bool) -> None:
     """Move a run's files into a subfolder. Older ones go only if home has replaced the run, and so was not lost."""
     earlier = folder / f"{EARLIER_PREFIX}{digest_of(store.encode())[:8]}"
     earlier.mkdir(exist_ok=True)
@@ -180,6 +197,6 @@ def _set_aside(folder: Path, store: str, *, is_replaced: bool) -> None:
         path.replace(earlier / path.name)
     if not (earlier / INDEX_NAME).exists():
         shutil.rmtree(earlier)
-    elif is_replaced:
+    elif may_delete:
         for path in set(folder.glob(f"{EARLIER_PREFIX}*")) - {earlier}:
             shutil.rmtree(path)
