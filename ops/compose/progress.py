@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
@@ -20,32 +20,37 @@ WAIT_SECONDS: Final = 1.0
 """Longest wait for a sender, and so the longest delay of a summary of repeats."""
 MESSAGE_BYTES_MAX: Final = 1 << 16
 ECHO_SECONDS: Final = 30.0
-"""A warning that another role repeats within this time is not printed, as when the follower reports a broker's."""
+"""A warning whose text another role repeats within this time is not printed, as in the follower's alerts."""
+WARNINGS_KEPT: Final = 100
+"""After more than these, an echo is merely printed."""
 
 
 class PlainPrinter(Printer):
-    """Prints sentences. Like the tail, it folds repeated warnings and a region's steps."""
+    """Prints sentences. Like the tail, it folds repeated warnings and a region's steps, but never an error."""
 
     def __init__(self) -> None:
         super().__init__(should_fold=True)
-        self._warned: dict[str, Record] = {}
+        self._warned: deque[Record] = deque(maxlen=WARNINGS_KEPT)
 
     def show(self, message: str) -> None:
         record = parse_record(message)
         if record is None:
             for line in message.splitlines():
                 click.echo(printable(line))
-        elif record.level == "info" and record.event != "learner.progressed":
+        elif record.level == "error" or (record.level == "info" and record.event != "learner.progressed"):
+            self._warned.append(record)
             self._print(record)
         elif not self._is_echo(record):
             self.add(record)
 
     def _is_echo(self, record: Record) -> bool:
-        kind = str(record.fields.get("name")) if record.event == "run.alerted" else record.event
-        first = self._warned.get(kind)
-        if first is not None and first.process != record.process and record.unix - first.unix < ECHO_SECONDS:
+        text = str(record.fields.get("text") or "").rstrip(". ")
+        recent = (
+            one for one in self._warned if one.process != record.process and record.unix - one.unix < ECHO_SECONDS
+        )
+        if text and any(text in str(one.fields.get("text")) for one in recent):
             return True
-        self._warned[kind] = record
+        self._warned.append(record)
         return False
 
     def _print(self, record: Record) -> None:

@@ -62,10 +62,21 @@ def test_a_region_shows_its_own_progress(shown):
 
 def test_a_warning_is_not_repeated_by_the_follower_and_floods_are_folded(shown):
     alert = event("follower", "run.alerted", "warning", text="The disk is full.", remedy="Free some space.")
-    lines = shown(*[event("broker", "store.full", "warning", text="Full.")] * 50, alert | {"name": "store.full"})
-    assert (lines[:3], len(lines)) == (["warning of broker: Full."] * 3, 4)
+    lines = shown(
+        *[event("broker", "store.full", "warning", text="The disk is full.")] * 50, alert | {"name": "store.full"}
+    )
+    assert (lines[:3], len(lines)) == (["warning of broker: The disk is full."] * 3, 4)
     assert "47" in lines[3]
     assert shown(alert | {"name": "store.full"}) == ["warning: The disk is full. Free some space."]
+
+
+def test_no_error_is_dropped_or_folded_and_no_other_warning_passes_for_an_echo(shown):
+    causes = [("evaluator", "No such file."), ("worker", "Out of memory."), *[("broker", "Out of memory.")] * 5]
+    failures = [event(role, "process.failed", "error", text=text) for role, text in causes]
+    printed = [event(role, "output.printed", "warning", text=f"A word of the {role}.") for role in ("outer", "relay")]
+    assert [line.partition(": ")[2] for line in shown(*failures, *printed)] == [
+        one["text"] for one in (*failures, *printed)
+    ]
 
 
 def test_every_shown_event_exists():
