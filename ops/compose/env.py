@@ -60,7 +60,8 @@ def dropped_text(project: Path) -> list[tuple[str, str]]:
     lines = _lines(project)
     found, last = {}, dict[str, str]()
     for name, value in ((one.key, one.value) for one in lines if one.key and one.value is not None):
-        if last.get(name, value) != value and name not in _REFERENCE.findall(value):
+        # A later number plainly replaces the earlier one, whereas two lists may be meant to add up.
+        if last.get(name, value) != value and not value.isdecimal() and name not in _REFERENCE.findall(value):
             found[f"{name} is set more than once in .env, and only the last line counts. Keep one."] = name
         last[name] = value
     flags = {one.key: one.original.string.partition("=")[2].lstrip() for one in lines}.get("FLAGS", "")

@@ -23,7 +23,7 @@ AT_HOME: Final[Mapping[str, str]] = {
         'run --rm --no-deps --volume "$PWD/rescued:/results" worker-us export /data --output /results/model'
     ),
     "init": "run --rm --no-deps evaluator init --broker broker:7700 --from PATH",
-    "outer": "start outer",
+    **{name: f"restart {name}" for name in ("broker", "outer")},  # `start` would first run `keys` and `prepare`
     "stop": "stop",
     "store": "run --rm --no-deps broker store",
 }

@@ -8,6 +8,7 @@ from typing import Final
 
 from isles.ops.follow.live import LineDisplay, ProgressView, progress_line
 from isles.ops.format import make_console
+from isles.ops.monitor.health import BROKER_REMEDY
 from isles.ops.processes import foreground
 from isles.proto.observability.logs import Logger
 
@@ -16,6 +17,14 @@ PROGRESS_SECONDS: Final = 30.0
 
 class ForegroundDisplay(LineDisplay):
     """Sends the lines of `isles up` to Compose's service `progress`, with the time of day."""
+
+    _was_stale = False
+
+    def update(self, view: ProgressView, now: float) -> None:
+        super().update(view, now)
+        if view.is_stale(now) and not self._was_stale:  # Docker does not restart a container that was killed
+            self._print(0.0, str(BROKER_REMEDY))
+        self._was_stale = view.is_stale(now)
 
     def _print(self, seconds: float, text: str) -> None:
         foreground.send(f"{time.strftime('%X')}  {text}")

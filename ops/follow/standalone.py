@@ -20,7 +20,7 @@ from isles.ops.follow.report import print_summary
 from isles.ops.follow.result_folder import ResultFolder
 from isles.ops.follow.summary import Summary
 from isles.ops.monitor.client import BrokerEndpoint
-from isles.ops.monitor.health import unreachable
+from isles.ops.monitor.health import BROKER_REMEDY, unreachable
 from isles.ops.monitor.processes import abandoned, restarts, running
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.monitor.view import RunView
@@ -117,7 +117,7 @@ class StandaloneFollower:
                 self._send_end()
         if now - poller.answered_at >= UNREACHABLE_SECONDS and self._summary is None:
             text = f"The broker at {self._request.endpoint.address} does not answer."
-            health = unreachable(text, "Check that it runs. Workers keep their work, and submit it later.")
+            health = unreachable(text, BROKER_REMEDY)
             self._follower.view.run = replace(run or RunView("", health), health=health)
         self._follower.show()
         self._save()

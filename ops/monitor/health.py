@@ -44,6 +44,9 @@ BLOCKING_ALERTS: Final = frozenset({"store.unavailable"})
 """Broker alerts during which no round can be committed."""
 CONTAINER_ID: Final = re.compile(r"[0-9a-f]{12}")
 """The host name that Docker gives a container."""
+BROKER_REMEDY: Final = (
+    "If the broker has stopped, run " + advised("broker") + ". Workers keep their work, and submit it later."
+)
 
 
 def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> Health:
@@ -98,7 +101,7 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
 def _with_hosts(finding: Finding, view: RunView) -> Finding:
     """Say where the affected learners run. Their IDs need not match the numbers of their containers."""
     hosts = {one.learner: one.host for one in view.learners if one.host} if finding.subjects else {}
-    places = [f"{name} is {place_text(hosts[name])}." for name in finding.subjects[:3] if name in hosts]
+    places = [f"{name} was last seen {place_text(hosts[name])}." for name in finding.subjects[:3] if name in hosts]
     return replace(finding, remedy=" ".join([finding.remedy, *places]).strip()) if places else finding
 
 
@@ -239,7 +242,10 @@ def _silent_learners(view: RunView) -> Iterator[Finding]:
     if num_working > SHRUNK_FRACTION * num_before:
         yield Finding("learner.silent", "info", text, "The other learners go on.", names, since)
     else:
-        remedy = "Check the machine and its link, and restart the worker. Any other learners go on without it."
+        remedy = (
+            "Any other learners go on. If you have removed it, do nothing: this alert ends by itself. Otherwise check "
+            "the machine and its link, and restart the worker."
+        )
         yield Finding("learner.silent", "warning", text, remedy, names, since)
 
 

@@ -60,14 +60,14 @@ def text_of(view):
 def test_an_alert_the_status_and_the_dashboard_say_where_a_learner_runs(host, place):
     view = view_of("silent", host=host)
     [finding] = view.health.findings
-    assert finding.remedy.endswith(f" worker-eu-1 is {place} {host}.")
+    assert finding.remedy.endswith(f" worker-eu-1 was last seen {place} {host}.")
     assert f"worker-eu-1 {host}" in text_of(view)
     assert view_as_json(view)["regions"]["eu"][0]["host"] == host
     assert state_document(view)["regions"][0]["learners"][0]["host"] == host
 
 
 def test_a_learner_without_a_host_name_has_no_place():
-    assert view_of("silent").health.findings[0].remedy.endswith("go on without it.")
+    assert view_of("silent").health.findings[0].remedy.endswith("restart the worker.")
 
 
 def test_a_removed_region_is_no_warning_and_is_not_counted():
