@@ -8,7 +8,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
+
+from isles.proto.errors import ConfigError
 
 ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 ROLE_VARIABLES: Final = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
@@ -25,8 +28,17 @@ def client_settings(endpoint: str = "", region: str = "") -> dict[str, str]:
     endpoint = endpoint or next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), "").strip()
     settings = {"endpoint": endpoint, "aws_endpoint_url_s3": endpoint, "region": region}
     for name in ("access_key_id", "secret_access_key", "session_token"):
-        settings[name] = os.environ.get(f"AWS_{name.upper()}", "").strip()  # one made from a file ends in a newline
+        settings[name] = _secret(f"AWS_{name.upper()}").strip()  # one made from a file ends in a newline
     return {name: value for name, value in settings.items() if value}
+
+
+def _secret(variable: str) -> str:
+    """Return a variable, or else the text of the file that VARIABLE_FILE names. Raises ConfigError."""
+    value, path = os.environ.get(variable, ""), os.environ.get(f"{variable}_FILE")
+    try:
+        return Path(path).read_text(encoding="utf-8") if path and not value else value
+    except OSError as error:
+        raise ConfigError(f"{variable}_FILE: cannot read {path} ({error.strerror}). Check the path.") from error
 
 
 def lacks_credentials(settings: Mapping[str, str]) -> bool:

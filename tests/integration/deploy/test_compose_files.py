@@ -1,6 +1,8 @@
 """The compose files as Compose merges them. No container is started."""
 
 import json
+import os
+import re
 
 import pytest
 
@@ -39,9 +41,26 @@ def test_cluster_clients_know_both_brokers_and_cannot_reach_storage(merged):
     assert services["broker"]["environment"] == services["broker-2"]["environment"]
     assert services["outer"]["deploy"]["replicas"] == 2
     assert {port["host_ip"] for one in services.values() for port in one.get("ports", ())} == {"127.0.0.1"}
-    for name in services.keys() - {"broker", "broker-2", "keys", "postgres", "prepare", "progress", "s3"}:
+    for name in services.keys() - {"broker", "broker-2", "keys", "password", "postgres", "prepare", "progress", "s3"}:
         assert "tcp://broker:7700,tcp://broker-2:7700" in json.dumps(services[name]), name
         assert list(services[name]["networks"]) == ["isles"]
+
+
+@pytest.mark.parametrize(("has_database", "given"), [(False, ""), (True, ""), (False, "a:b $c")])
+def test_the_cluster_makes_a_password_and_a_database_keeps_its_own(merged, start, tmp_path, has_database, given):
+    [text] = merged("cluster")["password"]["command"]
+    text = text.replace("$$", "$").replace(" /p", f" '{tmp_path}'/p").replace("10001", str(os.getuid()))
+    for name in ("password", "postgres"):
+        (tmp_path / name).mkdir()
+    found = set()
+    for exists in (has_database, True):
+        if exists:
+            (tmp_path / "postgres/PG_VERSION").touch()
+        start("sh", "-ec", text, GIVEN=given).finish()
+        found.add((tmp_path / "password/text").read_text())
+    [password] = found
+    assert re.fullmatch(re.escape(given) or ("isles-local" if has_database else "[0-9a-f]{32}"), password)
+    assert (tmp_path / "password/pgpass").read_text() == "*:*:*:*:" + password.replace(":", "\\:") + "\n"
 
 
 def test_every_region_gets_gpus_and_further_ones_start_on_request(merged):
