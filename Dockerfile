@@ -51,6 +51,8 @@ RUN case "$TORCH_SOURCE" in \
       exit 2; \
     fi \
  && $INSTALL "$@" -r train.txt
+# In an image that builds on this one, `pip` must belong to the Python that runs.
+RUN /srv/isles/bin/python -m ensurepip --default-pip
 
 FROM python AS process
 RUN useradd --system --uid 10001 --create-home --shell /usr/sbin/nologin isles \
@@ -77,8 +79,9 @@ RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-de
 USER isles
 # An adapter names a base model below /input by its path in this folder of the host.
 ENV HF_HOME=/cache HOST_INPUT_DIR=.
-COPY --from=build-train /srv/isles /srv/isles
-COPY --from=package /srv/isles /srv/isles
+# They belong to the user, so that `RUN pip install` needs no change of user.
+COPY --from=build-train --chown=isles:isles /srv/isles /srv/isles
+COPY --from=package --chown=isles:isles /srv/isles /srv/isles
 # A process that ended has ended its container, so what is left to notice is one that is stopped, also below an init.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
   CMD ["sh", "-c", "! grep -qs '^State:.T' /proc/[0-9]*/status"]

@@ -4,6 +4,7 @@
 #   docker compose logs --no-log-prefix                           every event, as JSON
 #   MODEL=distilbert/distilgpt2 DATA=./my-data docker compose up  fine-tune a model; see docs/guides/compose.md
 #   FLAGS="--seed 3 --save-best" docker compose up                any training flag of `isles up`
+#   FLAGS="--tokens 10M -- python train.py" docker compose up     your own script; see docs/guides/recommender.md
 #   echo US=3 >> .env; docker compose up --detach                 workers per region: US, EU, ASIA and AU
 #                                                                 (before Compose 2.30, add --no-recreate)
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     the same, but only until the next `up`
@@ -478,7 +479,9 @@ services:
     <<: *keys
     deploy: &elsewhere {replicas: 0}
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, SETGID, SETUID] # it tries the inputs as the workers' user
-    environment: *keys-environment
+    environment:
+      <<: *keys-environment
+      ISLES_WORKER__AWAIT_RUN: "true" # as for the workers, so that FLAGS may override it
     volumes: [*project, *progress, *input, *masks]
 
   relay:

@@ -877,8 +877,8 @@ class ProcessReport(Part):
     region: Name = "local"
     learner: NameOrNone = ""
     """A worker's ID, once it has one."""
-    state: Literal["running", "stopped", "abandoned"] = "running"
-    """`running` includes the wait for a restart. The other two are final."""
+    state: Literal["running", "stopped", "ended", "abandoned"] = "running"
+    """`running` includes the wait for a restart. The others are final. `ended` is a script that has returned."""
     is_waiting: bool = False
     """The worker waits for another to start the run, or for further sites."""
     num_restarts: Count = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -45,13 +45,13 @@ def build(name: str) -> click.Command:
     return supervise
 
 
-def supervisor_of(command: Sequence[str]) -> ProcessSupervisor:
+def supervisor_of(command: Sequence[str], script_version: Callable[[], str] | None = None) -> ProcessSupervisor:
     """Create the supervisor of a command line. Raises click.UsageError unless it runs one of `ROLES`."""
     names = [word for program, word in pairwise(command) if os.path.basename(program) == "isles" and word in ROLES]
     if not names:
         raise click.UsageError("COMMAND must contain `isles worker`, `isles evaluate` or `isles outer`")
     role = ROLES[names[0]]
-    process = _with_route(Supervised(command, role))
+    process = _with_route(Supervised(command, role, script_version=script_version))
     return ProcessSupervisor(process, identify(make_logger("supervisor", role), region=process.region))
 
 

@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import importlib
 import itertools
+import math
 import os
 import signal
 import socket
 import sys
+import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -26,7 +29,7 @@ from isles.ops import advice
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.compose.inputs import PATH_SETTINGS, PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
 from isles.ops.compose.owner import Clone, compose_command, project_name
-from isles.ops.compose.share import FILE_NAME, Setting, Share
+from isles.ops.compose.share import FILE_NAME, Script, Setting, Share
 from isles.ops.processes import container_log, foreground
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.credentials import redact
@@ -38,6 +41,7 @@ from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.runtime.advice import Forms, shown_with
 from isles.proto.runtime.cores import available_cores, has_thread_variable, visible_cores
+from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
 from isles.workers.learner.settings import (
     EVALUATOR_DEVICE_VARIABLE,
@@ -76,8 +80,14 @@ MODELS_DIR: Final = ROOT / "data/models"
 """The evaluator's models, which the follower mounts at the same path."""
 SAVED_DIR: Final = ROOT / "saved"
 """In the service `prepare`: the evaluator's volume."""
+SCRIPT_DIR: Final = ROOT / "data/_script"
+"""In the checkpoint volume: what the scripts of a machine share, such as their working directory."""
+ENVIRONMENTS_DIR: Final = ROOT / "cache/environments"
 FINISHED_FILE: Final = ROOT / "tmp/run-finished"
 """In no volume, so that it belongs to one container. It survives a reboot."""
+SHARE_SECONDS: Final = 5.0
+UNUSED_SECONDS: Final = 90.0
+"""A relay reads its share every `SHARE_SECONDS`, and outlasts the minute in which a removed worker submits its work."""
 SUPERVISED_VARIABLE: Final = "SUPERVISED"
 """Set for the child in which a worker, the evaluator or an outer runs."""
 
@@ -99,7 +109,8 @@ class Slots:
         with ExitStack() as stack:
             with self._mutex():
                 files = (stack.enter_context((self._folder / f"{n}.slot").open("a")) for n in itertools.count())
-                number = next(n for n, file in enumerate(files) if try_lock(file))
+                number, file = next((n, file) for n, file in enumerate(files) if try_lock(file))
+            os.set_inheritable(file.fileno(), True)
             yield number
 
     def count(self) -> int:
@@ -142,7 +153,9 @@ def _run_with_share(command: str, arguments: Sequence[str]) -> int:
     if (share := Share.read(KEYS_DIR)).is_home:
         os.environ[HOME_VARIABLE] = "1"
     if is_supervised and SUPERVISED_VARIABLE not in os.environ:
-        return _supervise(arguments)
+        while command == "evaluate" and share.script is not None:  # which validates by itself
+            signal.pause()
+        return _supervise(arguments, share)
     if kept := share.apply(os.environ):
         text = "This service's own variables take precedence over FLAGS."
         make_logger("container", command).warning("settings.ignored", keys=kept, text=text)
@@ -160,6 +173,8 @@ def _run_with_share(command: str, arguments: Sequence[str]) -> int:
         return _run_with_results([command, *share.words, *arguments[1:]] if command == "follow" else arguments)
     if command == "broker" and share.is_unused and "--bind" in arguments:
         _await_client(arguments[arguments.index("--bind") + 1].removeprefix("tcp://"))
+    if command == "broker" and "--bind" in arguments:
+        threading.Thread(target=_leave_when_unused, daemon=True).start()
     if not computes:
         return run(arguments)
     return _run_with_inputs(arguments, share)
@@ -181,6 +196,8 @@ def _use_earlier_inputs(arguments: Sequence[str]) -> None:
 
 def _run_with_inputs(arguments: Sequence[str], share: Share) -> int:
     """Run a worker or the evaluator."""
+    if share.script is not None:
+        return _logging_errors("worker", partial(_run_script, share, share.script))
     declare(DataUse.AS_RUN)
     try:
         check_local(inputs_of(os.environ), INPUT_DIR)
@@ -188,13 +205,35 @@ def _run_with_inputs(arguments: Sequence[str], share: Share) -> int:
         click.echo(f"isles: {error}", err=True)
         return EXIT_USAGE
     if arguments[0] == "worker":
-        return _run_worker(arguments, share)
+        with _worker_slot(share):
+            return run(arguments)
     _list_neighbours(share, Counter())
     _set_default(RANK_VARIABLE, _declared_workers())  # the first GPU without a worker, if there is one
     return run(arguments)
 
 
-def _supervise(arguments: Sequence[str]) -> int:
+def _run_script(share: Share, script: Script, logger: Logger) -> None:
+    from isles.ops.compose.mirror import mirror
+    from isles.ops.compose.requirements import install
+    from isles.ops.compose.script import await_run, execute
+
+    with _worker_slot(share):
+        if script.requirements:
+            programs = install(script.requirements, ENVIRONMENTS_DIR, logger) / "bin"
+            os.environ["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
+        SCRIPT_DIR.mkdir(exist_ok=True)
+        start = str((KEYS_DIR / FILE_NAME).stat().st_mtime_ns)
+        if share.is_home or await_run(SCRIPT_DIR / "last-run", start, logger):
+            os.chdir(mirror(INPUT_DIR, SCRIPT_DIR))
+            execute(script.command)
+
+
+def _script_version() -> str:
+    script = Share.read(KEYS_DIR).script
+    return digest_of(script.model_dump_json().encode()) if script else ""
+
+
+def _supervise(arguments: Sequence[str], share: Share) -> int:
     """Run this entry point again as a child, whenever the run needs it, until the container is stopped.
 
     Every `docker compose up` runs the service `keys`, and a reboot does not. So a new share asks for another try.
@@ -202,7 +241,7 @@ def _supervise(arguments: Sequence[str]) -> int:
     from isles.ops.cli.supervise import supervisor_of
 
     os.environ[SUPERVISED_VARIABLE] = "1"
-    supervisor = supervisor_of([*CONTAINER_ENTRY, *arguments])
+    supervisor = supervisor_of([*CONTAINER_ENTRY, *arguments], _script_version if share.script else None)
     code = supervisor.run(holds=True, is_container=True, retry_file=KEYS_DIR / FILE_NAME, finished_file=FINISHED_FILE)
     return 0 if supervisor.is_abandoned else code
 
@@ -279,13 +318,15 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     counts = dict(entry.split("=") for entry in os.environ["REGIONS"].split())
     with shown_with(Forms(sources=given)):  # this service has no share
         flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count or 0) for region, count in counts.items()})
+    if own_region is None and flags.script is not None and not _declared_workers():
+        text = "No worker here can create a script's run. Add `--set worker.await_run=false` to one region's FLAGS."
+        logger.warning("run.awaited", seconds=0.0, text=text)
     if own_region is not None:  # which has no service `prepare`
         variables = dict(os.environ)
         flags.share_of(f"worker-{own_region.invite.region}").apply(variables)
         with as_user():
-            check_local(
-                inputs_of(variables), INPUT_DIR, is_thorough=True, is_built_in=task_kind(flags.config).is_built_in
-            )
+            inputs = [*inputs_of(variables), *flags.script_inputs]
+            check_local(inputs, INPUT_DIR, is_thorough=True, is_built_in=task_kind(flags.config).is_built_in)
     shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
     for folder, share in shares.items():
         share.clone = clone if folder.name == "prepare" else None
@@ -311,6 +352,7 @@ def _prepare(logger: Logger) -> None:
     from isles.brokers.store.places import parse_place
     from isles.ops.compose.next_run import RunVolumes
     from isles.ops.compose.prepare import prepare_next, prepare_run, read_run, stated_settings
+    from isles.ops.compose.requirements import install
     from isles.ops.compose.results import SHARED_UMASK
     from isles.ops.follow.event_command import parse_command
 
@@ -320,6 +362,8 @@ def _prepare(logger: Logger) -> None:
     try:
         for program in share.words:  # here, because a follower that refused it would only restart
             parse_command(program)
+        if share.script is not None and share.script.requirements:  # here, so that `up` fails and nothing moves
+            install(share.script.requirements, ENVIRONMENTS_DIR, logger)
         name = os.environ.get("NEXT_RUN")
         local = store if isinstance(store, Path) else STORE_DIR
         volumes = RunVolumes(local, LAST_SETTINGS, RESULT_DIR, SAVED_DIR, logger)
@@ -354,12 +398,23 @@ def _await_client(host: str) -> None:
         listener.accept()[0].close()
 
 
-def _run_worker(arguments: Sequence[str], share: Share) -> int:
+def _leave_when_unused() -> None:
+    """Stop a relay once its region's number is set to 0. Docker restarts it, and it then waits in `_await_client`."""
+    needed_at = math.inf  # a relay that a client has woken stays
+    while time.monotonic() - needed_at < UNUSED_SECONDS:
+        if not Share.read(KEYS_DIR).is_unused:
+            needed_at = time.monotonic()
+        time.sleep(SHARE_SECONDS)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+@contextmanager
+def _worker_slot(share: Share) -> Iterator[None]:
     """Number the workers of each device setting separately, so that the order of their starts changes no GPU's load."""
     device = _device_group(os.environ.get(variable_name("worker.device"), ""))
     with Slots(SLOTS_DIR if device == ANY_GPU else SLOTS_DIR / device).hold() as rank:
         # `--scale` is invisible in a container. While torch loads, replicas started with this one take their slots.
-        importlib.import_module("torch._dynamo")
+        importlib.import_module("torch" if share.script else "torch._dynamo")
         folders = {ANY_GPU: SLOTS_DIR} | {path.name: path for path in SLOTS_DIR.iterdir() if path.is_dir()}
         running = Counter({name: Slots(folder).count() for name, folder in folders.items()})
         num_workers = max(_declared_workers(), running.total())
@@ -373,7 +428,7 @@ def _run_worker(arguments: Sequence[str], share: Share) -> int:
         if not has_thread_variable():  # the containers share the host's cores, but each has its own quota
             threads = min(available_cores(), max(1, visible_cores() // num_workers))
             _set_default(variable_name("worker.threads"), threads)
-        return run(arguments)
+        yield
 
 
 def _list_neighbours(share: Share, running: Counter[str]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,8 +18,8 @@ from isles.ops.cli.main import isles
 from isles.ops.cli.options import SettingOption, flag_overrides, load_config
 from isles.ops.cli.services import PROCESSES
 from isles.ops.cli.spellings import ALIAS, add_spellings
-from isles.ops.compose.inputs import inputs_of
-from isles.ops.compose.share import Setting, Share
+from isles.ops.compose.inputs import Input, inputs_of
+from isles.ops.compose.share import Script, Setting, Share
 from isles.ops.follow.event_command import split_command
 from isles.ops.launcher.defining_site import awaits_all, defining_data, has_private_data, waiting_flags
 from isles.ops.launcher.run_config import (
@@ -29,6 +30,8 @@ from isles.ops.launcher.run_config import (
     parse_worker_overrides,
     with_shared_batch_size,
 )
+from isles.ops.launcher.script import check_reach, rank_launcher
+from isles.ops.launcher.script_version import CODE_SUFFIXES, script_digests
 from isles.ops.launcher.site_validation import with_site_validation
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
 from isles.proto.config.loader import Config, Override, property_schema, toml_value, variable_name
@@ -36,6 +39,7 @@ from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
 from isles.proto.rules.automatic import AUTO
 from isles.proto.run.sites import parse_site_weights
+from isles.proto.runtime.advice import variable_source
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.trainer.training.step_count import counts_in_epochs
 
@@ -53,6 +57,9 @@ HOME_BROKER_ONLY: Final = ("broker.health_port", "broker.spare_keys", "broker.we
 ON_EVENT: Final = "--on-event="
 OWN_OPTIONS: Final = ("config_file", "assignments", "keeps_history")
 """The options of `isles up` that set settings without being one."""
+REQUIREMENTS: Final = "up.requirements"
+SCRIPT_KEYS: Final = ("worker.await_run", "worker.follow_any_run", "worker.threads", "worker.broker_timeout_seconds")
+"""The worker settings that also apply to a script."""
 
 COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
     ("up.workers",): "Set US, EU, ASIA or AU to a number of workers, or WORKERS on a region's own machine",
@@ -63,6 +70,7 @@ COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
     ("up.drain_seconds",): "Set stop_grace_period in docker-compose.override.yml",
     ("up.stall_seconds", "limit_seconds"): "End the run with `docker compose exec broker isles finish`",
     ("up.run_dir", ALIAS): "Volumes hold the run; `docker compose --project-name NAME` starts another",
+    (REQUIREMENTS,): "Add your script after `--`, or build an image with the packages",
     ("up.hosts", *(f"up.{name}" for name in HOST_SETTINGS), "broker.bind", "broker.port"): (
         "For other machines, set BIND, add docker-compose.public.yml and use `isles invite`"
     ),
@@ -73,7 +81,6 @@ COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
     ("is_json",): "Read results/summary.json",
     ("has_dashboard",): "The service dashboard always runs, at DASHBOARD_ADDRESS",
     ("chaos",): "Use `isles chaos --compose PROJECT` on the host",
-    ("script",): "Use --task MODULE:FUNCTION, or give a worker your own image, command and `restart: on-failure`",
 }
 """Settings and options that only concern the processes of `isles up` -> what to do under Compose."""
 WIRING: Final = frozenset(
@@ -93,6 +100,15 @@ class Flags:
     regional: Mapping[str, str]
     """Settings of single regions, such as `eu-0.data`."""
     follower_words: Sequence[str]
+    script: Script | None
+
+    @property
+    def script_inputs(self) -> list[Input]:
+        """The files that a script needs first. An absolute path may be in an image of the user's."""
+        if self.script is None:
+            return []
+        names = [word for word in self.script.command if word.endswith(CODE_SUFFIXES)][:1]
+        return [("script", one) for one in (*names, self.script.requirements) if re.fullmatch(r"[^\s/]\S*", one)]
 
     def share_of(self, service: str) -> Share:
         """Return what one service gets, which is only what its process reads."""
@@ -106,9 +122,9 @@ class Flags:
             share.words = [shlex.join(split_command(command)[:1]) for command in commands]
             own = (self._own(f"{region}-0") for region, count in self.regions.items() if count)
             variables = ({variable_name(key): one.value for key, one in settings.items()} for settings in own)
-            share.inputs = [found for one in variables for found in inputs_of(one)]
+            share.inputs = [found for one in variables for found in inputs_of(one)] + self.script_inputs
             share.patience = self.config.section("broker", BrokerSettings).early_stopping_patience
-            if not any(self.regions.values()):
+            if not any(self.regions.values()) and self.script is None:
                 shared = (one for key, one in self._shared().items() if not key.startswith(HOME_BROKER_ONLY))
                 share.new_run = [one for one in shared if one.key.partition(".")[0] in NEW_RUN]
         if kind == "relay":
@@ -118,6 +134,8 @@ class Flags:
             share.defining_data = self._defining_data(f"{region}-0")
         if kind in ("worker", "evaluator"):
             share.worker_devices, share.evaluator_device = self._devices()
+        if self.script is not None and kind in ("worker", "evaluator", "prepare"):  # an argument may be a secret
+            share.script = self.script if kind == "worker" else self.script.model_copy(update={"command": []})
         share.settings = [one._replace(replaces=os.environ.get(variable_name(key), "")) for key, one in given.items()]
         return share
 
@@ -190,8 +208,8 @@ def parse_flags(text: str, regions: Mapping[str, int]) -> Flags:
         words = shlex.split(text.replace("\\\n", " "))
     except ValueError as error:
         raise ConfigError(f"FLAGS cannot be split into words ({error}). Check its quotes.") from error
-    if "--" in words:
-        raise _refusal("script", "-- COMMAND")
+    split = words.index("--") if "--" in words else len(words)
+    words, script = words[:split], words[split + 1 :]
     command = click.Command("isles up", params=options(), add_help_option=False)
     context = command.make_context(command.name, list(words))
     raw, _, given = command.make_parser(context).parse_args(words)
@@ -209,14 +227,28 @@ def parse_flags(text: str, regions: Mapping[str, int]) -> Flags:
         config = load_config(
             section_models(), file=values["config_file"], stated=[*derived, *stated], assignments=assignments
         )
-        _check_settings(one for one in config.stated.values() if one not in derived)
+        _check_settings(
+            one for one in config.stated.values() if one not in derived and not (script and one.key == REQUIREMENTS)
+        )
         return config
 
     regional = check_worker_overrides(load(regions), _by_region(values["assignments"], regions))
     config = load([region for region, count in regions.items() if count] or regions)
+    own = _script_of(script, config, values["assignments"]) if script else None
     regional = with_site_validation(config, {}, regional, None)
     check_times(all_times(config))
-    return Flags(with_shared_batch_size(config, regional), regions, regional, follower_words)
+    return Flags(with_shared_batch_size(config, regional), regions, regional, follower_words, own)
+
+
+def _script_of(command: list[str], config: Config, assignments: Sequence[str]) -> Script:
+    if launcher := rank_launcher(command):
+        raise ConfigError(f"Cannot run `{launcher}` under Compose, where each worker has one GPU. Use `python`.")
+    device = config.stated.get("worker.device")
+    from_gpu_file = ["worker.device"] if device and device.source == variable_source(variable_name(device.key)) else []
+    regional = [f"--set {one}" for one in assignments if WORKER_KEY.match(one)]
+    check_reach(config, regional, [*SCRIPT_KEYS, *from_gpu_file])
+    requirements = config.section("up", UpSettings).requirements
+    return Script(command=command, requirements=requirements, digests=script_digests(command))
 
 
 @cache

@@ -25,7 +25,7 @@ from isles.brokers.store.store import BESIDE_STORE, INDEX_NAME
 from isles.ops.compose.inputs import inputs_of
 from isles.ops.compose.owner import compose_command, project_name
 from isles.ops.compose.replaced_run import write_results
-from isles.ops.compose.share import read_last_settings
+from isles.ops.compose.share import SCRIPT_PREFIX, read_last_settings
 from isles.ops.follow.result_folder import ResultFolder
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, StoreLockedError, UsageError
@@ -123,7 +123,8 @@ class RunVolumes:
                     )
 
     def _write_results(self, index: Index, name: str, *, is_needed: bool) -> None:
-        given = read_last_settings(self.last_settings) or {}
+        last = read_last_settings(self.last_settings) or {}
+        given = {key: value for key, value in last.items() if not key.startswith(SCRIPT_PREFIX)}
         folder = ResultFolder(self.results)
         try:
             write_results(index, self.store, folder, models=self.saved / "models", name=name, given=given)
@@ -161,6 +162,7 @@ class RunVolumes:
         if last is None or not (keys := sorted({key for key, _ in last.items() ^ settings.items()})):
             return
         if has_begun:
+            keys = [key.removeprefix(SCRIPT_PREFIX) or "the command after `--`" for key in keys]
             raise ConfigError(
                 f"NEXT_RUN={name} is the name of the present run, which has other settings: {', '.join(keys)}. Give "
                 "another name to start a new run, or none to change this one."

@@ -21,10 +21,11 @@ from isles.ops.cli.options import load_config
 from isles.ops.compose.flags import NEW_RUN, SECTIONS
 from isles.ops.compose.inputs import check_local, check_on_hub, inputs_of
 from isles.ops.compose.owner import compose_command, next_run_command, project_name
-from isles.ops.compose.share import Setting, Share, read_last_settings
+from isles.ops.compose.share import SCRIPT_PREFIX, Setting, Share, read_last_settings
 from isles.ops.format import percent
 from isles.ops.launcher.defining_site import has_private_data
 from isles.ops.launcher.init_run import init_broker
+from isles.ops.launcher.script_version import changed_part
 from isles.ops.launcher.temporary_broker import broker_in_thread
 from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.config.credentials import without_secrets
@@ -87,6 +88,9 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
         has_other_inputs = last is not None and any(last.get(f"task.{n}") != settings.get(f"task.{n}") for n in LOCAL)
         try:
             new = _with_settings(record, config, last, has_other_inputs=has_other_inputs)
+            _check_script(
+                share, record, last, is_over=bool(status and status.has_ended) and new.budget == record.budget
+            )
         except OfflineError:
             raise
         except UsageError as error:
@@ -108,7 +112,7 @@ def prepare_next(share: Share, store: Path, last_file: Path, logger: Logger, inp
     """Prepare a run that replaces another. It also loads the task, which is otherwise left to the first worker."""
     prepare_run(share, store, last_file, logger, input_dir)
     config = _load(SECTIONS["prepare"], share.settings)
-    if share.new_run is None and not has_private_data(config):  # which only its site may be able to read
+    if share.new_run is None and share.script is None and not has_private_data(config):  # which only its site may read
         task = make_task(None, task_name(config), own_task_settings(config), data_messages)
         shared_task_settings(task)
         plan_budget(config, task)
@@ -117,7 +121,22 @@ def prepare_next(share: Share, store: Path, last_file: Path, logger: Logger, inp
 def stated_settings(share: Share) -> dict[str, str]:
     """Return the run's settings in the form in which those of the last start are kept."""
     config = _load(SECTIONS["prepare"], share.settings)
-    return {key: without_secrets(str(one.value)) for key, one in config.stated.items()}
+    digests = {SCRIPT_PREFIX + name: one for name, one in share.script.digests.items()} if share.script else {}
+    return {key: without_secrets(str(one.value)) for key, one in config.stated.items()} | digests
+
+
+def _check_script(share: Share, record: RunRecord, last: Mapping[str, str] | None, *, is_over: bool) -> None:
+    """Raise ConfigError if a run would switch to or from a script, or pass for the result of an edited one."""
+    digests = {
+        key.removeprefix(SCRIPT_PREFIX): one for key, one in (last or {}).items() if key.startswith(SCRIPT_PREFIX)
+    }
+    if share.script is None:
+        if digests:
+            raise ConfigError("it was trained by a script, and FLAGS has no command after `--`")
+    elif record.task:
+        raise ConfigError(f"it trains the task {record.task}, and FLAGS has a script")
+    elif is_over and (what := changed_part(digests, share.script.digests)):
+        raise ConfigError(f"{what} has changed since, so its model is the earlier script's")
 
 
 def _load(sections: Sequence[str], settings: Sequence[Setting]) -> Config:

@@ -9,11 +9,13 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
+from isles.ops.admin.best_model import KeptBest
 from isles.ops.compose.owner import DEFAULT_PROJECT, compose_command, next_run_command
 from isles.ops.follow.hints import BrokerHints, Step
 from isles.ops.follow.result_folder import LOCK_FILE
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
+from isles.proto.run.record import Budget
 
 SHARED_MODE: Final = stat.S_ISGID | 0o775
 """With the setgid bit, new files inherit the folder's group, so that the host's user can read and delete them."""
@@ -61,6 +63,12 @@ class ComposeHints(BrokerHints):
 
     def shown(self, path: Path) -> Path:
         return self.host_folder / path.relative_to(self.mount) if path.is_relative_to(self.mount) else path
+
+    def next_steps(
+        self, folder: RunFolder, status: str, task: str, budget: Budget | None, best: KeptBest | None = None
+    ) -> list[Step]:
+        steps = super().next_steps(folder, status, task, budget, best)
+        return steps if task or status != "finished" else [*steps, *self._start_over(folder, task)]
 
     @property
     def _compose(self) -> str:

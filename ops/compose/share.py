@@ -16,6 +16,8 @@ from isles.proto.runtime.advice import Forms
 from isles.proto.runtime.atomic_files import atomic_write
 
 FILE_NAME: Final = SHARE_NAME
+SCRIPT_PREFIX: Final = "script."
+"""Among the settings of the last start, it marks the digests of a script."""
 
 
 class Setting(NamedTuple):
@@ -28,12 +30,23 @@ class Setting(NamedTuple):
     """The value that the compose file gives to all services, such as that of DATA."""
 
 
+class Script(BaseModel):
+    """The user's own worker. A service that does not run it gets only the parts that it needs."""
+
+    command: list[str] = []
+    requirements: str = ""
+    digests: dict[str, str] = {}
+    """Those of the command and its files, at the last `docker compose up`."""
+
+
 class Share(BaseModel):
     """The settings and command-line flags that one service gets from FLAGS."""
 
     settings: list[Setting] = []
     words: list[str] = []
     """Flags of the service's command that are not settings. For `prepare`, the program of `--on-event`."""
+    script: Script | None = None
+    """For the workers, the evaluator and `prepare`: the command after `--`."""
     defining_data: str | None = None
     """With private data, if this service must not start the run with any other: the data that defines the labels."""
     inputs: list[tuple[str, str]] = []

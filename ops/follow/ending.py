@@ -57,12 +57,13 @@ class EndingWatch:
             self._key = ""
             return None
         culprit = verdict.culprit.name if verdict.culprit else ""
-        if (key := finished or culprit) != self._key:
+        ended = f"the script ended in round {_final_round(status)}"
+        if (key := finished or culprit or ended) != self._key:
             self._key, self._since = key, now
         warnings = tuple(f"{_failure(one).text}." for one in abandoned(status) if _failure(one).name != culprit)
         has_lost_evaluator = bool(finished) and not _is_validated(view.events, status)
         awaited = verdict.awaited
-        if culprit and now - self._since < SETTLE_SECONDS:
+        if not finished and now - self._since < SETTLE_SECONDS:
             awaited = "another outer" if status.outer_failure else "other workers"
         return Ending(f"{view.store} {key}", End(verdict.status, verdict.text, warnings, has_lost_evaluator), awaited)
 
@@ -108,9 +109,13 @@ def _unfinished(status: Status) -> Situation:
     if status.outer_failure is not None:
         return Situation(vital_failure=_failure(status.outer_failure))
     failures = [one for one in abandoned(status) if one.report.role == "worker"]
-    if not failures or (status.run_state is not None and status.run_state.is_finished):
-        return Situation()
     workers = [one for one in running(status) if one.report.role == "worker"]
+    if status.run_state is not None and status.run_state.is_finished:
+        return Situation()
+    if not workers and not any(one.is_live for one in status.learners) and _have_scripts_ended(status):
+        return Situation(has_script_ended=True)
+    if not failures:
+        return Situation()
     regions = {one.report.region for one in workers}
     is_waiting = bool(workers) and all(one.report.is_waiting for one in workers)
     site = next((one for one in failures if is_waiting and one.report.region not in regions), None)
@@ -132,6 +137,12 @@ def awaits_workers_validation(view: RunView) -> bool:
     if view.status is not None and any(one.is_live and one.is_validating for one in view.status.learners):
         return True
     return any(site.num_live and site.validation and not site.is_final for site in view.sites)
+
+
+def _have_scripts_ended(status: Status) -> bool:
+    """Return whether the last worker to end was a script that returned, and not one that was stopped or has failed."""
+    workers = [one for one in status.processes if one.report.role == "worker"]
+    return bool(workers) and max(workers, key=lambda one: one.seen_unix).report.state == "ended"
 
 
 def _finishing(view: RunView, status: Status, seconds: float) -> Finishing:

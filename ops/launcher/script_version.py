@@ -6,7 +6,7 @@ import ast
 import hashlib
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -25,7 +25,7 @@ FILE_BYTES_MAX: Final = 1 << 24
 @contextmanager
 def recording_script(command: Sequence[str], folder: RunFolder) -> Iterator[None]:
     """Record the script for the start in the block. A named file that changes meanwhile is its output."""
-    before = _digests(command)
+    before = script_digests(command)
     atomic_write(folder.logs / VERSION_FILE, json.dumps({key: before[key] for key in before if _is_code(key)}))
     yield
     kept = {key: value for key, value in before.items() if _is_code(key) or _digest(Path(key)) == value}
@@ -38,20 +38,25 @@ def check_unchanged(command: Sequence[str], folder: RunFolder) -> None:
         recorded = dict(json.loads((folder.logs / VERSION_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):  # a run of an earlier release, or a restored backup
         return
-    present = {key: value for key, value in recorded.items() if not _is_code(key)} | _digests(command)  # data may go
-    if changed := [key for key, value in recorded.items() if present.get(key) != value]:
-        what = "the command after `--`" if COMMAND in changed else changed[0]
+    if what := changed_part(recorded, script_digests(command)):
         raise ConfigError(
             f"The run in {folder.path} has finished, and {what} has changed since. Its model is the earlier script's. "
             "To train a new model, use another --run-dir. To train this one on, raise the budget with --tokens."
         )
 
 
+def changed_part(recorded: Mapping[str, str], digests: Mapping[str, str]) -> str:
+    """Name the first part of a script that differs between two results of `script_digests`; empty if none does."""
+    present = {key: value for key, value in recorded.items() if not _is_code(key)} | dict(digests)  # data may go
+    changed = [key for key, value in recorded.items() if present.get(key) != value]
+    return "the command after `--`" if COMMAND in changed else next(iter(changed), "")
+
+
 def _is_code(key: str) -> bool:
     return key == COMMAND or key.endswith(CODE_SUFFIXES)
 
 
-def _digests(command: Sequence[str]) -> dict[str, str]:
+def script_digests(command: Sequence[str]) -> dict[str, str]:
     """Hash the command, the files that it names, and what these import or run from the user's own folders."""
     found = {COMMAND: hashlib.sha256(json.dumps(list(command)).encode()).hexdigest()}
     waiting = [*_named_files(command), *_named_files(_words(" ".join(command)))]  # as after `sh -c`

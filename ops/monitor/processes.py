@@ -40,7 +40,7 @@ def restarts(status: Status) -> Counter[str]:
             (old for old in latest if old.report.name == name and old.seen_unix < one.started_unix), None
         ):
             latest.remove(before)
-            was_held = before.report.state == "stopped" and not before.report.code
+            was_held = before.report.state in ("stopped", "ended") and not before.report.code
             counts[name] += not was_held
         latest.append(one)
     return counts

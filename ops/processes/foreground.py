@@ -25,6 +25,7 @@ SENTENCES: Final = {
     "process.stopped": "stopped",
     "dashboard.started": "open {url}",
     "child.held": "{text}",
+    "requirements.started": "{text}",
     "result.moved": "{text}",
     "broker.lost": "{address} has not answered for {silent_seconds} s.",
     "link.lost": "The broker has not answered for {silent_seconds} s.",

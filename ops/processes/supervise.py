@@ -73,6 +73,8 @@ class Supervised:
     region: str = "local"
     route: Route | None = None
     """The way to its broker. None if its settings give none that works, which the process itself will report."""
+    script_version: Callable[[], str] | None = None
+    """Set for a user's script. Once that has ended, only another version, run or budget starts it again."""
 
 
 class ProcessSupervisor:
@@ -97,6 +99,8 @@ class ProcessSupervisor:
         self._is_pausing = False
         self._stop_signal = 0
         self._first_store = ""
+        self._started_work = self._ended_work = ""
+        """The `_work` of a script's last start, and of the last start that has ended by itself."""
         self._outbox = LogOutbox(os.environ)
         self._begin()
 
@@ -132,6 +136,12 @@ class ProcessSupervisor:
         self._holds, self._is_container, code = holds, is_container, 0
         was_finished = finished_file is not None and finished_file.exists()
         try:
+            if self._process.script_version is not None:  # unlike a worker, it might do its work again
+                self._ended_work = finished_file.read_text() if finished_file and was_finished else ""
+                self._child.ended_at = time.monotonic()
+                self._exchange()
+                self._wait(self._is_informed)
+                was_finished = self._is_script_done if self._status is not None else was_finished
             while True:
                 stamp = _stamp(retry_file)
                 code, was_finished = 0 if was_finished else self._supervise(), False
@@ -140,7 +150,8 @@ class ProcessSupervisor:
                 if self.is_abandoned:
                     self._update(state="abandoned")
                 else:
-                    self._update(state="stopped", code=-self._stop_signal)
+                    has_ended = bool(self._ended_work) and not (self._must_end or self._is_pausing)
+                    self._update(state="ended" if has_ended else "stopped", code=-self._stop_signal)
                 if holds and not self._must_end:
                     self._hold(code, partial(_is_rewritten, retry_file, stamp), finished_file)
                 if not holds or self.is_stopping:
@@ -182,6 +193,8 @@ class ProcessSupervisor:
                 return 0
             if self._holds and code in (0, RefusedError.exit_code):
                 self._wait(self._is_informed)
+            if code == 0 and not self._must_end:
+                self._ended_work = self._started_work
             is_done = code == 0 and not (self._holds and self._is_needed)
             if is_done or self._must_end:
                 return 0 if code == -signal.SIGTERM else code
@@ -230,12 +243,14 @@ class ProcessSupervisor:
             self._wait(lambda: self._must_end or is_retry_asked() or self._is_refusal_outdated(code))
             return
         text = f"The run has finished. The {role} has exited and holds no GPU. It starts again if the run is reopened."
+        if self._process.script_version is not None:
+            text = "The script has ended. It starts again for a larger budget or the next run."
         if self._is_pausing:
             text = f"The {role} is stopped until an outer runs again."
-        elif finished_file is not None and self._status is not None:
+        elif finished_file is not None and (self._status is not None or self._ended_work):
             with suppress(OSError):
                 finished_file.parent.mkdir(exist_ok=True)
-                finished_file.touch()
+                finished_file.write_text(self._ended_work)
         self._logger.info("child.held", child=name, text=text)
         self._wait(lambda: self.is_stopping or self._is_needed)
         if finished_file is not None and not self.is_stopping:
@@ -246,7 +261,7 @@ class ProcessSupervisor:
         child, command, oom_kills = self._child, self._process.command, count_oom_kills()
         child.started_at, self._has_seen_work = time.monotonic(), False
         self._had_link, self._answered_at, self._first_broker = True, child.started_at, ""
-        mark = secrets.token_hex(8)
+        mark, self._started_work, self._ended_work = secrets.token_hex(8), self._work, ""
         try:
             process = self._running = subprocess.Popen(
                 command,
@@ -313,7 +328,20 @@ class ProcessSupervisor:
             return status is not None and status.outer_failure is None
         if self._process.role != "worker" or status is None:
             return self._process.role != "worker"
-        return status.run_state is None or not status.run_state.is_finished
+        return status.run_state is None or not (status.run_state.is_finished or self._is_script_done)
+
+    @property
+    def _work(self) -> str:
+        """Name what a script is asked to do. Empty for other processes, and while no run is known."""
+        version, status = self._process.script_version, self._status
+        if version is None or status is None or status.run_state is None:
+            return ""
+        return f"{version()} {status.store_id} {status.run_state.budget} {status.rollback and status.rollback.at_round}"
+
+    @property
+    def _is_script_done(self) -> bool:
+        state = self._status.run_state if self._status else None
+        return state is not None and (bool(state.final_versions) or "" != self._ended_work == self._work)
 
     def _is_informed(self) -> bool:
         """Return whether the broker has answered since the process ended, or cannot be expected to."""
@@ -362,6 +390,7 @@ class ProcessSupervisor:
         if self._holds and status.store_id:
             self._first_store, self._store = self._first_store or status.store_id, self._store or status.store_id
             self._has_run_changed = status.store_id != self._store
+        self._started_work = self._started_work or self._work
         if status.has_private_data is not None and self._process.role != "outer":  # which never sees the data
             self._outbox.note_run(is_private=status.has_private_data)
         errors, learner = self._child.errors, self._report.learner

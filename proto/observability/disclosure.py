@@ -23,7 +23,11 @@ _NO_CONSENT: Final = (
 )
 PRIVATE_RUN_TEXT: Final = _NO_CONSENT.format("that run or the last one uses private data")
 OTHER_CODE_TEXT: Final = _NO_CONSENT.format("it trusts remote code, and the model or its commit has changed")
-FIXED_TEXTS: Final = frozenset({OOM_TEXT, UNCLEAN_TEXT, PRIVATE_RUN_TEXT, OTHER_CODE_TEXT})
+OTHER_SCRIPT_TEXT: Final = (
+    "This machine does not follow into the next run, because its script has the last run's arguments. Put the new "
+    "command into its FLAGS, and run `docker compose up --detach` there."
+)
+FIXED_TEXTS: Final = frozenset({OOM_TEXT, UNCLEAN_TEXT, PRIVATE_RUN_TEXT, OTHER_CODE_TEXT, OTHER_SCRIPT_TEXT})
 """The only texts that a private site sends."""
 
 

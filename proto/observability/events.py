@@ -224,6 +224,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     # keys, dashboard
     "keys.delivered": ("num_keys", "actions"),
     "start.refused": ("text",),
+    "requirements.started": ("text",),
     "dashboard.started": ("url",),
     # up, change
     "run.awaited": ("seconds",),

@@ -169,3 +169,13 @@ def test_another_run_with_as_many_rounds_has_another_ending():
 def test_a_final_model_that_lacks_a_site_is_a_failure(missing, status):
     end = EndingWatch().judge(view_of(run_state=FINAL, sites_missing=missing), 0.0).end
     assert (end.status, "isles keys revoke clinic" in end.text) == (status, bool(missing))
+
+
+def test_a_run_ends_short_of_its_budget_once_its_last_script_has_returned():
+    watch, ended = EndingWatch(), process("ended", NOW - 5, code=0)
+    assert watch.judge(view_of(ended, process("running", NOW)), 0.0) is None
+    assert watch.judge(view_of(ended, process("stopped", NOW)), 0.0) is None
+    assert watch.judge(view_of(ended, learners=(learner("invited", NOW, is_live=True),)), 0.0) is None
+    assert watch.judge(view_of(ended), 0.0).awaited == "other workers"
+    ending = watch.judge(view_of(ended), SETTLE_SECONDS)
+    assert (ending.end.status, ending.end.text, ending.awaited) == ("finished", "the script has ended", "")
