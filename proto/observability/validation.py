@@ -89,11 +89,14 @@ class LossTrend:
     is_not_finite: bool = False
     best_point: int | None = None
     """The round of the last rollback point before the best loss, if the broker has named it."""
+    is_of_script: bool = False
+    """A script sets its own rate, and isles keeps no best model of it."""
 
     def take(self, reports: Iterable[ReportInfo]) -> None:
         """Add reports in their order, ignoring other metrics, sites and undone results."""
         for report in reports:
             if EVALUATOR in (losses := losses_in(report)) and not report.is_undone:
+                self.is_of_script = report.name == SITE_REPORT_NAME
                 self.add(losses[EVALUATOR], report.tokens)
 
     def add(self, loss: float | None, tokens: float) -> None:
@@ -109,8 +112,8 @@ class LossTrend:
         """The alert that the newest loss raises, if any."""
         where = "" if self.best_point is None else f" to round {self.best_point}"
         command = advised("rollback") if self.best_point is None else advised("rollback", "RUN", "--to", "best")
-        lower = " and lower the learning rate (" + advised("change", "--learning-rate") + ")"
-        go_back = f"back{where} with " + command + lower
+        how = "in your script" if self.is_of_script else advised("change", "--learning-rate")
+        go_back = f"back{where} with " + command + " and lower the learning rate (" + how + ")"
         if self.is_not_finite:
             remedy = "Go " + go_back + ", or check the validation data and the precision."
             return Problem("validation.not_finite", "The validation loss is NaN or infinite.", remedy)
@@ -123,5 +126,7 @@ class LossTrend:
             f"{self.best_tokens:,.0f} tokens."
         )
         best = advised("export", "--best") + " gives the best one."
+        if self.is_of_script:
+            best = "go back in the same way, and use " + advised("export") + "."
         remedy = "If the training loss jumped up or down, go " + go_back + ". If not, the model overfits: " + best
         return Problem("validation.rising", text, remedy)

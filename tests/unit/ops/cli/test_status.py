@@ -342,6 +342,20 @@ def test_a_diverged_validation_loss_is_a_finding(healthy, progress, losses, find
     assert not view.history.evaluations
 
 
+@pytest.mark.parametrize("last", [2.2, None])
+def test_a_scripts_validations_give_curves_and_a_remedy_that_suits_a_script(healthy, last):
+    reports = tuple(
+        healthy.reports[0].changed(seq=seq, name="site_validation", value=loss or 0, metrics={"loss": loss, "f1": seq})
+        for seq, loss in enumerate([5.5, 1.7, last], 1)
+    )
+    view = view_of(healthy.changed(reports=reports))
+    assert view.history.evaluations["validation_f1"][-1].value == 3
+    assert view.validation_loss == (last or 1.7)
+    [finding] = view.health.findings
+    assert "in your script" in finding.remedy
+    assert "--best" not in finding.remedy
+
+
 def test_with_the_key_of_a_container_a_change_needs_no_address_either(monkeypatch):
     monkeypatch.setenv("ISLES_OPERATOR__KEY", "operator.key")
     with mock.patch("isles.ops.cli.change.change_running", return_value=(mock.Mock(), {})) as change:

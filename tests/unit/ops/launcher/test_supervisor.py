@@ -13,6 +13,7 @@ from isles.ops.follow.finalize import STATUS_SECONDS, Finalizer
 from isles.ops.follow.follower import Follower
 from isles.ops.follow.live import ProgressView, SilentDisplay
 from isles.ops.launcher.restart_policy import RestartPolicy, Tick
+from isles.ops.launcher.script import WorkerScript
 from isles.ops.launcher.supervisor import ProcessSettings, Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.loss_curve import LossCurve
@@ -20,7 +21,7 @@ from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.faults import FaultProgress
 from isles.proto.client.protocol import Refused
-from isles.proto.messages import LearnerActivity, LearnerInfo, ReportInfo, Status, Telemetry
+from isles.proto.messages import LearnerActivity, LearnerInfo, ReportInfo, RunState, Status, Telemetry
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import ManualClock
@@ -114,6 +115,20 @@ def test_a_worker_that_ended_by_itself_has_finished(harness: Harness) -> None:
     assert harness.observe(seen_at=104.0) == ["us-0 joined"]
     harness.supervisor._policy.children["us-0"].is_done = True
     assert harness.observe(seen_at=104.0, is_live=False) == ["us-0 has finished"]
+
+
+@pytest.mark.parametrize(("final_versions", "is_live"), [((), True), ((3,), False)])
+def test_a_script_that_holds_the_final_model_has_left_although_it_is_connected(harness, final_versions, is_live):
+    harness.supervisor._processes = ProcessSettings({"us-0": []}, {}, script=WorkerScript(["true"], {}, {}))
+    harness.supervisor._poller.status_asked_at = 100.0
+    harness.observe(seen_at=100.0)
+    status = harness.supervisor._poller.view.status
+    status = status.changed(
+        learners=(status.learners[0].changed(is_draining=True),),
+        run_state=RunState(budget=Budget(rounds=1), final_versions=final_versions),
+    )
+    [observed] = harness.supervisor._observations(status)
+    assert observed.is_live == {"us-0": is_live}
 
 
 def test_external_worker_is_announced(harness: Harness) -> None:
