@@ -1,6 +1,6 @@
 """A small recommender with sparse tables, a scheduler and a ranking metric. It generates its own clicks.
 
-isles up --workers 2 --tokens 2M -- python examples/recommender/train.py --lr 0.03
+isles up --workers 2 --tokens 1M -- python examples/recommender/train.py --lr 0.03
 """
 
 from __future__ import annotations
