@@ -11,7 +11,7 @@ STARTS = "|".join(map(re.escape, {*AT_HOME, *WITHOUT_BROKER, *IN_REGION, *ANYWHE
 COMMAND = re.compile(rf"(?:^|`)isles (?:{STARTS})\b")
 HELP_NAME = re.compile(r"help|description|(\w+_)?(HELP|TEXT)")
 NO_ADVICE = (
-    "--broker ADDRESS --key {path}",  # for the machine that gets a new key
+    " ADDRESS --key {path}",  # for the machine that gets a new key
     "COMMAND must contain",
     "Operator key file, created by",  # the help of --key
     "Print the logs of a run",  # the help of `isles tail`
