@@ -48,6 +48,7 @@ nav:
   - Deploy:
       - guides/machines.md
       - guides/compose.md
+      - guides/recommender.md
       - guides/experiments.md
       - guides/regions.md
       - guides/deployment.md
