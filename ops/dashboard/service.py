@@ -9,6 +9,7 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
 
@@ -18,7 +19,7 @@ from isles.ops.dashboard import DEFAULT_HOST, DEFAULT_PORT
 from isles.ops.dashboard.access import read_token
 from isles.ops.dashboard.server import make_app
 from isles.ops.monitor.source import RunSource
-from isles.ops.monitor.view import RunView
+from isles.ops.monitor.view import Health, RunView
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import is_loopback
 
@@ -62,16 +63,26 @@ class Dashboard:
             self._resources = stack.pop_all()
 
     @classmethod
-    def for_run(cls, run_dir: Path, port: int | None = None) -> Self:
-        """Follow a run folder and serve it on loopback, with the token from the environment if there is one."""
+    def for_run(cls, run_dir: Path, is_stopping: Callable[[], bool]) -> Self:
+        """Follow a run folder and serve it on loopback, with the token from the environment if there is one.
+
+        Once `is_stopping`, the run is shown as stopped, since processes that end on request are no fault.
+        """
         with ExitStack() as stack:
             source = stack.enter_context(RunSource(run_dir))
-            self = cls(lambda: source.view, port=port, token=read_token())
+            self = cls(lambda: _as_stopped(source.view) if is_stopping() else source.view, token=read_token())
             self._resources.push(stack.pop_all())
             return self
 
     def close(self) -> None:
         self._resources.close()
+
+
+def _as_stopped(view: RunView) -> RunView:
+    if view.health.verdict == "finished":
+        return view
+    health = Health("stopped", "`isles up` was told to stop the run. Start it again with the same folder to resume.")
+    return replace(view, health=health, is_live=False, revision=view.revision + 1)
 
 
 async def _serve(app: web.Application, listener: socket.socket, stop: threading.Event) -> None:

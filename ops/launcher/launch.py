@@ -105,7 +105,7 @@ class Launch:
         with Signals(lambda: self.stops.reason) as signals:
             try:
                 self._announce_address()
-                with self._dashboard() if self.has_dashboard else nullcontext():
+                with self._dashboard(signals) if self.has_dashboard else nullcontext():
                     end, follower, chaos = self._supervise(poller, logger, signals)
             finally:
                 poller.close()
@@ -160,11 +160,11 @@ class Launch:
             click.echo(f"Listening on {broker.host}, {ports}. To add a machine: {invite}", err=self.is_json)
 
     @contextmanager
-    def _dashboard(self) -> Iterator[None]:
+    def _dashboard(self, signals: Signals) -> Iterator[None]:
         """Serve the dashboard from threads of this process."""
         from isles.ops.dashboard.service import Dashboard
 
-        with closing(Dashboard.for_run(self.folder.path)) as dashboard:
+        with closing(Dashboard.for_run(self.folder.path, lambda: signals.has_come)) as dashboard:
             click.echo(f"Dashboard: {dashboard.url}", err=self.is_json)
             yield
 

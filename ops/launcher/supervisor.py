@@ -83,7 +83,7 @@ class Signals:
     def __init__(self, reason: Callable[[], str] = lambda: Interrupted().text) -> None:
         self.reason = reason
         self._count = 0
-        self._has_come = False
+        self.has_come = False
         self._before: dict[signal.Signals, Callable[[int, FrameType | None], object] | int | None] = {}
 
     def __enter__(self) -> Self:
@@ -95,13 +95,13 @@ class Signals:
     def __exit__(self, *_exception: object) -> None:
         for number, handler in self._before.items():
             # The user may interrupt again while this process exits, which must not look like a crash.
-            if not self._has_come:
+            if not self.has_come:
                 signal.signal(number, handler)
             elif number not in HANGUP_SIGNALS:  # these keep the handler, since an event command would inherit SIG_IGN
                 signal.signal(number, signal.SIG_IGN)
 
     def _handle_signal(self, number: int, _frame: FrameType | None) -> None:
-        is_first, self._has_come = not self._has_come, True
+        is_first, self.has_come = not self.has_come, True
         if is_first or number == signal.SIGINT:
             self._count += 1
 

@@ -1,7 +1,12 @@
 """Watch a real run whose worker is behind a relay."""
 
+import json
 import os
 import signal
+from contextlib import suppress
+from http.client import HTTPException
+from urllib.parse import urljoin
+from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
 import pytest
 
@@ -35,8 +40,18 @@ def test_metrics_silence_and_history_through_a_relay_and_a_broker_crash(small_ru
         wait("the restart", lambda view: sum(one.event == "broker.started" for one in view.events) == 2)
         rounds = source.view.totals.rounds_committed
         wait("more rounds", lambda view: view.totals.rounds_committed > rounds + 2)
+        link = next(line.split()[1] for line in up.stdout if line.startswith("Dashboard: "))
+        browser = build_opener(ProxyHandler({}), HTTPCookieProcessor())
+        browser.open(link).close()
         up.terminate()
-        assert "Dashboard: http://127.0.0.1:" in "".join(up.communicate(timeout=WAIT_SECONDS))
+        verdicts, state = [], {"revision": ""}
+        with suppress(OSError, HTTPException):  # until the server ends
+            while True:
+                with browser.open(urljoin(link, f"api/state?after={state['revision']}"), timeout=WAIT_SECONDS) as reply:
+                    state = json.load(reply)
+                verdicts.append(state["health"]["verdict"])
+        assert set(verdicts[1:]) == {"stopped"}
+        up.communicate(timeout=WAIT_SECONDS)
     with RunSource(small_run.run_dir) as source:
         after = source.first(WAIT_SECONDS)
     assert (after.health.verdict, after.learners[0].state) == ("stopped", "left")
