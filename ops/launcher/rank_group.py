@@ -25,7 +25,7 @@ from isles.proto.observability.printed_errors import ERROR_PREFIX
 from isles.workers.learner.settings import RANK_VARIABLE
 
 if TYPE_CHECKING:
-    from torch.distributed import TCPStore
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 CAUSE_SECONDS: Final = 5.0
 """Time for the other ranks to exit after an unspecific error. The rank that caused it may be slower to exit."""
@@ -123,7 +123,7 @@ class RankProcesses:
 
 def _open_store() -> TCPStore:
     """Serve the store in which the ranks find each other, on a free loopback port. It authenticates nobody."""
-    from torch.distributed import TCPStore
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     listener = socket.create_server((LOOPBACK, 0))
     port = listener.getsockname()[1]

@@ -73,7 +73,8 @@ def open_streams(
             [_by_identity(one, one.validation) for one in listings],
         )
     converter, labels = Converter(make_builder(notes), notes), short_labels([one.data for one in each])
-    sources, samples, validation, previews, sample_warnings, lengths = [], [], [], [], [], []
+    sources, samples, previews, sample_warnings, lengths = [], [], [], [], []
+    validation: list[_Sample] = []
 
     def sample(source: StreamedSource, listing: Listing) -> _Sample:
         notes.lengths.clear()
