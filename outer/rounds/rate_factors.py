@@ -110,7 +110,8 @@ def with_factors(
 ) -> MergeRecord:
     """Multiply the usual rate of `recipe` by the factors of `last`, as far as `cosines` change them.
 
-    The boost raises the gain, rate / (1 - momentum), to at most `gain_max`. A step without momentum gets no factors.
+    The boost raises the gain, rate / (1 - momentum), to at most `gain_max`. The brake lowers it at most to its inverse:
+    a gain near 1 hardly oscillates, and its run has too few rounds for a release. Without momentum, both factors are 1.
     """
     if not recipe.learning_rate or not recipe.momentum:
         return recipe
@@ -119,8 +120,9 @@ def with_factors(
         brake *= math.exp(min(RELEASE_MAX, cosines.near - BRAKE_COSINE))
         rise_max = RISE_MAX if RISE_FROM <= progress <= RISE_UNTIL else 0.0
         boost *= math.exp(min(rise_max, BOOST_SPEED * (_persistence(cosines, recipe, norms) - BOOST_COSINE)))
-    room = gain_max * (1 - recipe.momentum) / recipe.learning_rate
-    brake, boost = round(max(BRAKE_MIN, min(1.0, brake)), 3), round(max(1.0, min(BOOST_MAX, room, boost)), 3)
+    gain = recipe.learning_rate / (1 - recipe.momentum)
+    brake = round(min(1.0, max(BRAKE_MIN, gain**-2, brake)), 3)
+    boost = round(max(1.0, min(BOOST_MAX, gain_max / gain, boost)), 3)
     return recipe.changed(learning_rate=round(recipe.learning_rate * brake * boost, 4), brake=brake, boost=boost)
 
 

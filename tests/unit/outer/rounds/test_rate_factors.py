@@ -101,6 +101,11 @@ def test_an_oscillation_is_braked_at_once_and_released_slowly(start):
     assert brakes[-1] == 1
 
 
+def test_a_smaller_gain_is_braked_only_to_its_inverse(start):
+    braked = start(count=2).run(oscillating, 8)[-1]
+    assert braked.learning_rate / (1 - braked.momentum) == pytest.approx(1 / 1.4, abs=0.001)
+
+
 def test_a_persistent_direction_is_boosted_until_it_ends(start):
     fragment = start()
     recipes = fragment.run(persistent, 10)
