@@ -2,8 +2,8 @@
 #
 #   docker compose up --build --attach progress                   the demo, with its progress in plain text
 #   docker compose logs --no-log-prefix                           every event, as JSON
-#   MODEL=distilbert/distilgpt2 DATA=./my-data docker compose up  fine-tune a model; see docs/guides/compose.md
-#   FLAGS="--seed 3 --save-best" docker compose up                any training flag of `isles up`
+#   FLAGS="--model distilbert/distilgpt2 --data ./my-data" docker compose up
+#                                                                 any training flag of `isles up`; see docs/guides/compose.md
 #   FLAGS="--tokens 10M -- python train.py" docker compose up     your own script; see docs/guides/recommender.md
 #   echo US=3 >> .env; docker compose up --detach                 workers per region: US, EU, ASIA and AU
 #                                                                 (before Compose 2.30, add --no-recreate)

@@ -555,7 +555,7 @@ class EarlyStop(Part):
     progress: Share
     """Completed fraction of the budget."""
     stretch: Annotated[str, Field(max_length=16)] = ""
-    """`epoch`, or `tenth` of the budget. Empty in a run from before 0.7.0, which counts validations."""
+    """`epoch`, or `tenth` of the budget. Empty if the run counts validations instead."""
 
 
 class PrivacyReport(Part):

@@ -61,7 +61,7 @@ class RoutingSettings(BaseModel):
     rollback_points: Annotated[int, Field(ge=0, le=100)] | None = Field(
         default=None,
         description="Number of earlier states kept for `isles rollback`, within a quarter of the free space. If "
-        "unset, 10, or 5 in a run created by 0.5.0 and 0 in an older one.",
+        "unset, the default that the run has stored: 10 in a new one.",
     )
     early_stopping_patience: Annotated[Annotated[int, Field(ge=0, le=1_000_000)] | None, Flag()] = Field(
         default=None,

@@ -32,8 +32,7 @@ TEXT: Final = """Recompute the versions of a run and compare them with the commi
 
 RUN is a run folder, store folder or index URL, running or stopped. Replay starts at the oldest stored checkpoint
 (see broker.versions_kept and `isles up --keep-history`). Updates, parameters, momentum and residuals must match bit for
-bit, which needs the build of zstd that produced the run. A run started by isles 0.1.0 also needs the same kind of
-processor and build of numpy.
+bit, which needs the build of zstd that produced the run.
 
 Reports the first failing version. Exits with 0 if all match, 1 if one differs, 6 if stored data is missing or damaged,
 and 8 if a running broker pruned it first.

@@ -532,7 +532,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     bandwidth_mbit: Positive | None = None
     """The value of `sync.bandwidth_mbit`."""
     min_rounds: MinRounds | Literal["auto"] = 0
-    """The value of `sync.min_rounds`. A run from before 0.7.0 has 0."""
+    """The value of `sync.min_rounds`."""
     past_budgets: Annotated[tuple[Budget, ...], Field(max_length=PAST_BUDGETS_MAX, fail_fast=True)] = ()
     """Budgets that the run had before, oldest first. A process that still states one of them may join."""
     epochs: Positive | None = None
@@ -542,14 +542,14 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     labels: Annotated[str, StringConstraints(max_length=LABELS_CHARACTERS_MAX)] = ""
     """The label names that the model of a script or a custom task states, one per line in the order of its outputs."""
     has_random_validation: bool = False
-    """Whether a custom task validates on a random sample. Runs from before 0.5.0 keep their evenly spaced rows."""
+    """Whether a custom task validates on a random sample, instead of evenly spaced rows."""
     rate_changes: Annotated[tuple[RateChange, ...], Field(max_length=RATE_CHANGES_MAX, fail_fast=True)] = ()
     """Changes of the inner learning rate, oldest first. `task_settings` keeps the rate with which the run began."""
     rollbacks: Annotated[tuple[Rollback, ...], Field(max_length=ROLLBACKS_MAX, fail_fast=True)] = ()
     """The run's rollbacks, oldest first."""
     stretch_tokens: Annotated[int, Field(ge=0, le=BUDGET_MAX)] | None = None
     """The size of an epoch of shared data, or 0 if unknown. Patience counts stretches of at most this many tokens.
-    None in a run from before 0.7.0, whose patience counts validations.
+    None if patience counts validations instead.
     """
     fingerprints: Fingerprints = {}
     """The first learner's LoRA scale and token IDs, where it could see them, and a script's `Hello.fingerprints`."""
