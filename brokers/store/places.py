@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from isles.brokers.store.blobs import FolderBlobs, MemoryBlobs
-from isles.brokers.store.errors import incomplete_copy
+from isles.brokers.store.errors import SnapshotLostError, incomplete_copy
+from isles.brokers.store.index import Index
 from isles.brokers.store.sqlite.snapshot import SqliteSnapshot
 from isles.brokers.store.store import BLOBS_NAME, INCOMPLETE, INDEX_NAME, Store
 from isles.brokers.store.urls import IndexUrl, is_url
 from isles.proto.errors import UsageError
 
+QUERIES_MAX: Final = 5
+"""Attempts of a query. Each needs another start of a broker to fail, since a running one keeps snapshots intact."""
+
+_Result = TypeVar("_Result")
 Place: TypeAlias = Path | IndexUrl
 """A run folder, a store folder or the index of a shared store."""
 
@@ -47,7 +52,8 @@ def store_of(run: Path) -> Path:
 def read_store(place: Place) -> Iterator[Store]:
     """Open a snapshot of the index, with the blobs for reading. A live broker may delete blobs meanwhile.
 
-    Reads raise SnapshotLostError if a stopped run's folder store is opened for writing meanwhile.
+    Reads raise SnapshotLostError if a stopped run's folder store is opened for writing meanwhile. `query_index` repeats
+    them.
     """
     if isinstance(place, IndexUrl):
         from isles.brokers.store.shared import SharedStore
@@ -59,6 +65,15 @@ def read_store(place: Place) -> Iterator[Store]:
     blobs = FolderBlobs(folder / BLOBS_NAME) if (folder / BLOBS_NAME).is_dir() else MemoryBlobs()
     with closing(Store(SqliteSnapshot(folder / INDEX_NAME), blobs)) as store:
         yield store
+
+
+def query_index(place: Place, query: Callable[[Index], _Result]) -> _Result:
+    """Run a query on a snapshot of the index, and again on a new one if a broker starts meanwhile."""
+    for _ in range(QUERIES_MAX - 1):
+        with suppress(SnapshotLostError), read_store(place) as store:
+            return query(store.index)
+    with read_store(place) as store:
+        return query(store.index)
 
 
 @contextmanager

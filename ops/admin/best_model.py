@@ -137,14 +137,13 @@ class KeptResult(KeptModel):
 
     def _read_record(self) -> RunRecord:
         from isles.brokers.core.ledger import run_record
-        from isles.brokers.store.places import read_store
+        from isles.brokers.store.places import query_index
 
         record = None
         if (self.folder / RECORD_FILE).exists():
             record = parse_stored_record((self.folder / RECORD_FILE).read_bytes())
         elif (place := RunFolder(self.run_dir).store).is_dir():
-            with read_store(place) as store:
-                record = run_record(store.index)
+            record = query_index(place, run_record)
         if record is None:
             raise UsageError(
                 f"{self.folder} lacks {RECORD_FILE}, which isles writes since 0.8.0, and has no store beside it. "

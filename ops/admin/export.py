@@ -65,10 +65,9 @@ def _ask_reports(endpoint: BrokerEndpoint, timeout: float) -> Sequence[ReportInf
 
 def _stored_reports(place: Place) -> Sequence[ReportInfo]:
     from isles.brokers.core.status import REPORTS_BYTES_MAX, REPORTS_MAX
-    from isles.brokers.store.places import read_store
+    from isles.brokers.store.places import query_index
 
-    with read_store(place) as store:
-        return store.index.reports(0, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=True)
+    return query_index(place, lambda index: index.reports(0, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=True))
 
 
 def read_description(path: Path) -> dict[str, Any]:

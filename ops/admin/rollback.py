@@ -27,7 +27,7 @@ from isles.brokers.monitoring.recorder import read_telemetry
 from isles.brokers.routing.rollback import mean_tokens, roll_back
 from isles.brokers.store.blobs import DiskFullError, MissingBlobError
 from isles.brokers.store.index import Index
-from isles.brokers.store.places import Place, lock_store, read_store, store_of
+from isles.brokers.store.places import Place, lock_store, query_index, store_of
 from isles.brokers.store.store import Store
 from isles.brokers.store.urls import IndexUrl
 from isles.ops.monitor.history_reader import NO_RUN, index_snapshot
@@ -87,20 +87,22 @@ class PointList(NamedTuple):
 
 def list_points(place: Place) -> PointList:
     """Describe the points of a running or stopped run."""
-    with read_store(place) as store:
-        index = store.index
-        record = _read_record(index, place)
-        totals, progress = measure_progress(index, record, index.heads(), 0)
-        samples = [sample for sample in read_telemetry(index).samples if LOSS_METRIC in sample.metrics]
-        trained = {sample.rounds: sample.metrics[LOSS_METRIC] for sample in reversed(samples)}
-        validated = _validations(index, record)
-        has_sites = bool(validated.keys() - {EVALUATOR})
-        weights = site_weights(SiteReports(index).stored_table(record)) if has_sites else {EVALUATOR: 1.0}
-        best = _best(index, record)
-        points = [_summarise(record, point, trained, validated, weights, best) for point in all_points(index, record)]
-        notes = [shortage.decode()] if (shortage := index.value(SHORTAGE)) else []
-        if len(points) == 1 and index.value(DEFAULT_NUM_POINTS) is None:
-            notes.append("A run from before 0.5.0 keeps further points only if you set broker.rollback_points.")
+    return query_index(place, lambda index: _list_points(index, place))
+
+
+def _list_points(index: Index, place: Place) -> PointList:
+    record = _read_record(index, place)
+    totals, progress = measure_progress(index, record, index.heads(), 0)
+    samples = [sample for sample in read_telemetry(index).samples if LOSS_METRIC in sample.metrics]
+    trained = {sample.rounds: sample.metrics[LOSS_METRIC] for sample in reversed(samples)}
+    validated = _validations(index, record)
+    has_sites = bool(validated.keys() - {EVALUATOR})
+    weights = site_weights(SiteReports(index).stored_table(record)) if has_sites else {EVALUATOR: 1.0}
+    best = _best(index, record)
+    points = [_summarise(record, point, trained, validated, weights, best) for point in all_points(index, record)]
+    notes = [shortage.decode()] if (shortage := index.value(SHORTAGE)) else []
+    if len(points) == 1 and index.value(DEFAULT_NUM_POINTS) is None:
+        notes.append("A run from before 0.5.0 keeps further points only if you set broker.rollback_points.")
     to_round = record.last_rollback.to_round if record.last_rollback else None
     best_progress = None if best is None else record.progress(tokens_merged=best.tokens, rounds_committed=best.round)
     return PointList(record.run, totals.rounds_committed, progress, points, to_round, best, notes, best_progress)
@@ -207,8 +209,7 @@ def _roll_back_store(
 def is_model_outdated(folder: RunFolder) -> bool:
     """Return whether a run was rolled back, and has saved no model since that is still valid."""
     try:
-        with read_store(folder.store) as store:
-            record = _read_record(store.index, folder.store)
+        record = query_index(folder.store, lambda index: _read_record(index, folder.store))
     except IslesError:  # the model was copied without the store
         return False
     number = saved_round(folder.model, record)

@@ -21,7 +21,7 @@ from isles.brokers.store.errors import SnapshotLostError
 from isles.brokers.store.index import ALLOW_LIST, RUN_RECORD
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.local.lock import StoreLock
-from isles.brokers.store.places import Place, read_store
+from isles.brokers.store.places import Place, query_index, read_store
 from isles.brokers.store.sql.index import SqlIndex
 from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.brokers.store.sqlite.restore_guard import log_of
@@ -62,10 +62,9 @@ def copy_store(
     if isinstance(target, IndexUrl) != (blobs is not None):
         raise UsageError("Pass --blobs s3://BUCKET/PREFIX if TO is an index URL, and omit it if TO is a folder.")
     try:
-        with read_store(source) as snapshot:
-            if snapshot.index.value(RUN_RECORD) is None:
-                raise UsageError(f"The store {source} has no run yet, so there is nothing to copy.")
-            allow_list = snapshot.index.value(ALLOW_LIST)
+        record, allow_list = query_index(source, lambda index: (index.value(RUN_RECORD), index.value(ALLOW_LIST)))
+        if record is None:
+            raise UsageError(f"The store {source} has no run yet, so there is nothing to copy.")
         with _shared(target, blobs, allow_list) if isinstance(target, IndexUrl) else _folder(target) as store:
             if isinstance(target, Path):  # in a bucket, a broker deletes what an interrupted copy left
                 store.sweep()

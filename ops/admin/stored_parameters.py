@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from isles.brokers.core.ledger import run_record
 from isles.brokers.core.retention import version_reply
 from isles.brokers.store.blobs import MissingBlobError
-from isles.brokers.store.places import Place, read_store
+from isles.brokers.store.errors import SnapshotLostError
+from isles.brokers.store.places import Place, query_index, read_store
 from isles.proto.codec.torch_codec import decode
 from isles.proto.errors import PayloadError, UsageError
 from isles.proto.messages import VersionReply
@@ -21,8 +24,7 @@ from isles.workers.learner.comm.global_parameters import (
 
 def read_parameters(place: Place) -> StreamedParameters:
     """Return parameters that are read one fragment at a time. Reading raises PayloadError if the store is damaged."""
-    with read_store(place) as store:
-        record = run_record(store.index)
+    record = query_index(place, run_record)
     if record is None:
         raise UsageError(f"The store {place} has no parameters yet. Start a worker first.")
     fragments = Manifest.from_text(record.manifest).fragments
@@ -34,7 +36,7 @@ def _newest(place: Place, fragment: int, num_values: int) -> FragmentValues:
     unreadable: set[str] = set()
     fault = "it has no checkpoint"
     for _ in range(FETCHES_MAX):
-        with read_store(place) as store:
+        with suppress(SnapshotLostError), read_store(place) as store:
             chain = version_reply(store.index, fragment, None, None, unreadable)
             if not isinstance(chain, VersionReply) or chain.snapshot is None or chain.snapshot.parameters is None:
                 break
@@ -47,8 +49,8 @@ def _newest(place: Place, fragment: int, num_values: int) -> FragmentValues:
                 unreadable.add(blob.digest)
                 fault = str(error)
                 continue
-        if parameters_digest(values) == chain.head.parameters_digest:
-            return FragmentValues(chain.head.version, chain.head.tokens_total, values)
-        fault = f"version {chain.head.version} does not match the outer's digest"
-        break
+            if parameters_digest(values) == chain.head.parameters_digest:
+                return FragmentValues(chain.head.version, chain.head.tokens_total, values)
+            fault = f"version {chain.head.version} does not match the outer's digest"
+            break
     raise PayloadError(f"Cannot read fragment {fragment} from {place}: {fault}. Run {advised('check')} on the store.")

@@ -49,10 +49,9 @@ def with_secrets(settings: Mapping[str, Scalar], run_dir: Path) -> dict[str, Sca
 
 def _stored_settings(run_dir: Path) -> Mapping[str, Scalar]:
     from isles.brokers.core.ledger import run_record
-    from isles.brokers.store.places import find_store, read_store
+    from isles.brokers.store.places import find_store, query_index
 
     if find_store(run_dir) is None:
         return {}
-    with read_store(run_dir) as store:
-        record = run_record(store.index)
+    record = query_index(run_dir, run_record)
     return {} if record is None else record.task_settings

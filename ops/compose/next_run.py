@@ -20,7 +20,7 @@ from isles.brokers.core.ledger import run_record
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.store.index import Index
 from isles.brokers.store.local.lock import StoreLock
-from isles.brokers.store.places import lock_store, read_store
+from isles.brokers.store.places import lock_store, query_index
 from isles.brokers.store.store import BESIDE_STORE, INDEX_NAME
 from isles.ops.compose.inputs import inputs_of
 from isles.ops.compose.owner import compose_command, project_name
@@ -62,10 +62,10 @@ class RunVolumes:
         if not is_name(name):
             raise ConfigError(f"NEXT_RUN={name!r:.80} is not a valid name. Use lower-case letters, digits and dashes.")
         if (self.store / INDEX_NAME).exists():
-            with read_store(self.store) as store:
-                if Lineage.read(store.index).name == name:
-                    self._check_repeated(name, settings, has_begun=run_record(store.index) is not None)
-                    return
+            present, record = query_index(self.store, lambda index: (Lineage.read(index).name, run_record(index)))
+            if present == name:
+                self._check_repeated(name, settings, has_begun=record is not None)
+                return
         if self._is_taken(name):
             raise ConfigError(
                 f"NEXT_RUN={name} is the name of an earlier run. Give a new name, or none to resume. A new run trains "

@@ -13,7 +13,7 @@ from typing import Final
 from isles.brokers.core.ending import stored_end
 from isles.brokers.core.ledger import run_record
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.places import Place, read_store
+from isles.brokers.store.places import Place, query_index
 from isles.brokers.store.store import INDEX_NAME
 from isles.ops.admin.change import resumed_record
 from isles.ops.admin.reconfigure import differences, format_changes, write_record
@@ -170,8 +170,7 @@ def _check_inputs(share: Share, config: Config, record: RunRecord | None, folder
 
 def _check_effect(store: Place, new: RunRecord, patience: int | None, changes: str) -> None:
     """Raise ConfigError if the changed run would not train. A site may return with a larger privacy budget."""
-    with read_store(store) as opened:
-        end = stored_end(opened.index, new, patience)
+    end = query_index(store, lambda index: stored_end(index, new, patience))
     if end is not None and end.reason != "privacy":
         limit = "--early-stopping-patience" if end.reason == "patience" else "the budget"
         cause = f"{changes} would have no effect unless you raise {limit}"
@@ -219,5 +218,4 @@ def read_run(store: Place) -> tuple[RunRecord | None, Status | None]:
             exists = shared.exists()
     if not exists:
         return None, None
-    with read_store(store) as opened:
-        return run_record(opened.index), view_of_index(opened.index, "").status
+    return query_index(store, lambda index: (run_record(index), view_of_index(index, "").status))

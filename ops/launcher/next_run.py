@@ -15,7 +15,7 @@ import click
 from isles.brokers.auth.key_state import read_key_state, write_key_state
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.places import lock_store, read_store
+from isles.brokers.store.places import lock_store, query_index
 from isles.brokers.store.store import INDEX_NAME
 from isles.ops.admin.reconfigure import read_record
 from isles.ops.run_dir import EARLIER_KEYS, STAGED_KEYS, RunFolder, State, atomic_write
@@ -48,8 +48,7 @@ class EarlierRun:
         """Return None if `new` has started after that run already. Raises UsageError if it cannot follow it."""
         if not folder.config.exists() or folder.path.resolve() == new.path.resolve():
             raise UsageError(f"--after {folder.path} is not the folder of another run. Name that of the last run.")
-        with read_store(folder.path) as store:
-            lineage = Lineage.after(store.index)
+        lineage = query_index(folder.path, Lineage.after)
         if new.config.exists() and (new.store / INDEX_NAME).exists():
             with lock_store(new.store) as store:
                 if Lineage.read(store.index) == lineage:
@@ -124,12 +123,11 @@ def _refuse_second_successor(folder: RunFolder, new: RunFolder, lineage: Lineage
     other = RunFolder((folder.path / note.read_text(encoding="utf-8")).resolve())
     if other.path == new.path.resolve() or not (other.config.exists() and (other.store / INDEX_NAME).exists()):
         return
-    with read_store(other.path) as store:
-        if Lineage.read(store.index) == lineage:
-            raise UsageError(
-                f"The run in {other.path} has already followed {folder.path}, and has the newer invites, revocations "
-                f"and privacy ledgers. Use --after {quote(str(other.path))}."
-            )
+    if query_index(other.path, Lineage.read) == lineage:
+        raise UsageError(
+            f"The run in {other.path} has already followed {folder.path}, and has the newer invites, revocations "
+            f"and privacy ledgers. Use --after {quote(str(other.path))}."
+        )
 
 
 def read_salt(folder: RunFolder) -> bytes:

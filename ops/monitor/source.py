@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from isles.brokers.core.ledger import run_record
-from isles.brokers.store.places import read_store
+from isles.brokers.store.places import query_index
 from isles.ops.format import seconds_text
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import unreachable
@@ -103,8 +103,7 @@ class RunSource:
     def read_record(self, timeout_seconds: float) -> RunRecord | None:
         """Fetch the run record, which is too large for every view. Raises IslesError."""
         if (link := self._link) is None:
-            with read_store(Path(self._place)) as store:
-                return run_record(store.index)
+            return query_index(Path(self._place), run_record)
         with closing(link.endpoint.connect()) as connection:
             return connection.wait_for_welcome(timeout_seconds, address=link.endpoint.address).welcome.run_record
 

@@ -22,7 +22,7 @@ from isles.brokers.core.undone import marked
 from isles.brokers.core.validations import stored_validations
 from isles.brokers.monitoring.recorder import read_telemetry, start_time
 from isles.brokers.store.index import DamagedEntryError, Index
-from isles.brokers.store.places import read_store
+from isles.brokers.store.places import query_index
 from isles.ops.monitor.view import RunView
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.errors import StoreError
@@ -35,14 +35,13 @@ NO_BROKER: Final = "0" * 16
 
 def read_stored_run(folder: Path, *, wants_newest: bool = False) -> RunView:
     """Read a run folder or store. Raises UsageError if it is neither, or StoreError if it is damaged."""
-    with read_store(folder) as store:
-        try:
-            return view_of_index(store.index, str(folder), wants_newest=wants_newest)
-        except (sqlite3.Error, DamagedEntryError, ValueError) as error:
-            raise StoreError(
-                f"Cannot read the index of {folder} ({type(error).__name__}). Run {advised('check')} on it, or "
-                "restore it from a backup; nothing in it was changed."
-            ) from error
+    try:
+        return query_index(folder, lambda index: view_of_index(index, str(folder), wants_newest=wants_newest))
+    except (sqlite3.Error, DamagedEntryError, ValueError) as error:
+        raise StoreError(
+            f"Cannot read the index of {folder} ({type(error).__name__}). Run {advised('check')} on it, or "
+            "restore it from a backup; nothing in it was changed."
+        ) from error
 
 
 def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> RunView:

@@ -1,13 +1,18 @@
 """The synthetic run of `benchmarks/old_run.py` is one that the commands can read."""
 
+import itertools
+import os
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from safetensors.torch import load_file
 
+from isles.brokers.store import places
+from isles.brokers.store.sqlite.snapshot import SqliteSnapshot
 from isles.brokers.store.store import Store
 from isles.ops.cli.main import run
+from isles.ops.compose.prepare import read_run
 from isles.ops.monitor import stored_run
 
 
@@ -27,6 +32,24 @@ def test_the_aged_store_has_the_newest_parameters(folder):
     assert stored_run.read_stored_run(folder).totals.rounds_committed == 72
     assert run(["export", str(folder), f"--output={(output := folder.parent / 'model.safetensors')}"]) == 0
     assert {value for tensor in load_file(output).values() for value in tensor.flatten().tolist()} == {18.0}
+
+
+def test_no_reader_fails_because_a_broker_starts(folder, monkeypatch):
+    opens = itertools.count(1)
+
+    def lose_two_of_three(path):
+        snapshot = SqliteSnapshot(path)
+        if (number := next(opens)) % 3:
+            os.utime(path, (number, number))
+        return snapshot
+
+    monkeypatch.setattr(places, "SqliteSnapshot", lose_two_of_three)
+    assert (
+        read_run(folder)[1].totals.rounds_committed == stored_run.read_stored_run(folder).totals.rounds_committed == 72
+    )
+    assert run(["rollback", str(folder)]) == 0
+    assert run(["store", "copy", str(folder), str(folder.parent / "copy")]) == 0
+    assert run(["export", str(folder), f"--output={folder.parent / 'model.safetensors'}"]) == 0
 
 
 def test_a_quick_status_reads_only_the_newest_evaluations(folder, monkeypatch):
