@@ -56,6 +56,8 @@ FORMER_KEYS: Final = {f"sync.{old}": f"sync.{new}" for old, new in RENAMED_SYNC.
     "outer.clips_max": "outer.max_consecutive_clips",
 }
 """Key in the `config.toml` of a run folder of 0.12.0 or earlier -> today's key. Only files are translated."""
+FORMER_DEFAULT: Final = re.compile(r"# seconds between (two )?checkpoints\ncheckpoint_seconds = 10\.0\n")
+"""What 0.12.0 and earlier wrote into every run folder. As a user's choice, it would lift the limit on the rate."""
 CONFIG_BYTES_MAX: Final = 1 << 20
 """Size limit of a settings file. All settings with comments take under 20 KB."""
 TOML_ERRORS: Final = (ValueError, RecursionError)
@@ -259,7 +261,7 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Overri
         raise ConfigError(f"{path} is not a settings file: it is longer than {CONFIG_BYTES_MAX} bytes")
     text = decode_text(data, path)
     try:
-        tree = tomllib.loads(text)
+        tree = tomllib.loads(FORMER_DEFAULT.sub("\n\n", text))
     except TOML_ERRORS as error:
         raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     stated = []

@@ -129,6 +129,20 @@ def test_a_missing_model_library_names_the_hf_extra(name):
     assert "pip install -e '.[hf]'" in str(missing_library(ModuleNotFoundError(name=name)))
 
 
+def test_only_the_checkpoint_interval_that_an_earlier_release_wrote_by_default_counts_as_unset(tmp_path):
+    key, file = "worker.checkpoint_seconds", tmp_path / "config.toml"
+    earlier = "[worker]\n# seconds between checkpoints\ncheckpoint_seconds = {}\n"
+    chosen = resolve(section_models(), flags=[from_assignment(f"{key}=10")]).to_toml()
+    for text, seconds in (
+        (earlier.format(10.0), None),
+        (earlier.format(10.05), 10.05),
+        (chosen, 10),
+        (f"{key}=10", 10),
+    ):
+        file.write_text(text)
+        assert setting(key, file=file) == seconds
+
+
 @pytest.mark.parametrize(
     ("new", "old", "value"),
     [
