@@ -61,6 +61,30 @@ def test_a_rare_checkpoint_does_not_make_a_restart_repeat_merged_steps(cluster: 
 
 
 @pytest.mark.usefixtures("rare_checkpoints")
+def test_an_old_checkpoint_with_newer_counters_resumes_at_the_last_submitted_position(cluster, tmp_path):
+    def read_until(toy, condition):
+        toy.train_until(lambda: 0 in toy.learner.shards)
+        while not condition():
+            toy.train(cursor={0: toy.learner.shards[0] + 1})
+        return toy.learner.shards[0]
+
+    cluster.start_outer()
+    with cluster.make(checkpoint_dir=tmp_path, num_shards=1024) as first:
+        saved = read_until(first, lambda: first.learner.shards[0] == 5)
+    checkpoint = (tmp_path / "checkpoint.json").read_bytes()
+    second = cluster.make(checkpoint_dir=tmp_path, num_shards=1024)
+    with closing(second.learner):
+        second.learner.start()
+        submitted = read_until(second, lambda: second.learner.shards[0] == saved + 20)
+        second.learner.flush()
+        second.train_to(max(second.learner.versions.values()) + 3)
+    assert (tmp_path / "checkpoint.json").read_bytes() == checkpoint
+    with cluster.make(checkpoint_dir=tmp_path, num_shards=1024) as third:
+        assert third.learner.num_steps >= first.learner.num_steps + 20
+        assert read_until(third, lambda: True) == submitted
+
+
+@pytest.mark.usefixtures("rare_checkpoints")
 @pytest.mark.parametrize("reason", ["outage", "private_data", "checkpoint_seconds"])
 def test_checkpoints_are_not_rare_if_they_have_the_only_copy_or_are_asked_for(cluster, tmp_path, monkeypatch, reason):
     cluster.start_outer()

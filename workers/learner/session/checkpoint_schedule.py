@@ -15,6 +15,8 @@ DEFAULT_SECONDS: Final = 10.0
 """Shortest interval, unless the user sets one."""
 BYTES_PER_SECOND_MAX: Final = 3e6
 """Mean rate of the checkpoints that may wait: 260 GB a day. A common SSD of 1 TB is rated for six years of that."""
+FIRST_SECONDS_MAX: Final = 120.0
+"""Longest wait for that rate after a start. It then doubles, so that short-lived workers have checkpoints too."""
 
 
 class CheckpointSchedule:
@@ -45,7 +47,7 @@ class CheckpointSchedule:
         self._clock = clock
         self._may_wait = may_wait
         self._counters = counters
-        self._due_at = self._written_at = 0.0
+        self._due_at = self._written_at = self._started_at = 0.0
         self._num_bytes = 0
         """Size of the last capture; 0 before the first."""
         self._is_capturing = False
@@ -59,7 +61,7 @@ class CheckpointSchedule:
 
     def start(self) -> None:
         """Begin the first interval."""
-        self._written_at = self._clock.now()
+        self._written_at = self._started_at = self._clock.now()
         self._due_at = self._written_at + self._seconds
 
     def write_if_due(self) -> None:
@@ -74,7 +76,9 @@ class CheckpointSchedule:
             self._writer.start_counters(counters)
 
     def _is_early(self) -> bool:
-        return self._clock.now() < self._written_at + self._num_bytes / BYTES_PER_SECOND_MAX and self._may_wait()
+        seconds_max = max(FIRST_SECONDS_MAX, self._written_at - self._started_at)
+        seconds = min(self._num_bytes / BYTES_PER_SECOND_MAX, seconds_max)
+        return self._clock.now() < self._written_at + seconds and self._may_wait()
 
     def try_write(self) -> bool:
         """Start a write unless that means waiting. Return False to ask for another call. For use in a drain."""

@@ -41,7 +41,7 @@ def test_a_checkpoint_stays_due_while_the_writer_is_busy_or_the_capture_fails():
     assert (writes_after(0.0), schedule.has_unsaved_steps) == (1, False)
 
 
-@pytest.mark.parametrize(("num_bytes", "per_hour"), [(10e6, 360), (300e6, 35), (10e9, 1)])
+@pytest.mark.parametrize(("num_bytes", "per_hour"), [(10e6, 360), (300e6, 35)])
 def test_checkpoints_take_at_most_three_megabytes_a_second_and_counters_fill_the_gaps(num_bytes, per_hour):
     capture = Mock(return_value=Mock(shard_files=()))
     _, writer, writes_after = make_schedule(capture, num_bytes)
@@ -50,6 +50,13 @@ def test_checkpoints_take_at_most_three_megabytes_a_second_and_counters_fill_the
     assert writer.start.call_count == per_hour
     assert capture.call_count <= per_hour + 1
     assert writer.start_counters.call_count == pytest.approx(360 - per_hour, abs=1)
+
+
+def test_a_large_checkpoint_comes_after_two_minutes_and_then_slows_down_to_that_rate():
+    _, _, writes_after = make_schedule(lambda _: Mock(shard_files=()), 16e9)
+    counts = [0, *(writes_after(60.0) for _ in range(24 * 60))]
+    minutes = [minute for minute in range(1, len(counts)) if counts[minute] > counts[minute - 1]]
+    assert minutes == [2, 4, 8, 16, 32, 64, *range(128, len(counts), 89)]
 
 
 def test_a_first_checkpoint_that_the_ranks_have_begun_to_write_is_kept():
