@@ -421,7 +421,7 @@ def render(view: ProgressView, now: float) -> RenderableType:
     if view.run is not None:
         parts += [_alert(line) for line in finding_lines(view.findings, view.run.unix, num_max=SHOWN_MAX)]
     if waiting := _waiting_text(view) or _awaited_sites_text(view):
-        parts.append(Text(waiting, style="dim", no_wrap=True, overflow="ellipsis"))
+        parts.append(Text(waiting, style="dim"))
     if view.warned is not None:
         parts.append(_warning(view, view.warned, now))
     for seconds, text in list(view.events)[-EVENTS_SHOWN:]:

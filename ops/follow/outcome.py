@@ -79,6 +79,8 @@ class Situation:
     """The last worker of a site that the run needs."""
     missing_sites: Sequence[str] = ()
     """The sites with private data that the model would lack if the run ended now."""
+    key_flags: Sequence[str] = ()
+    """The flags with which `isles keys` finds the run's keys, if they are known."""
     has_script_ended: bool = False
     stall: str = ""
     """Why the run counts as stalled. Only a launcher has that timeout: elsewhere, more workers may come."""
@@ -113,4 +115,4 @@ def _completed(run: Situation, text: str) -> Verdict:
         f"the run has ended without the private data of {', '.join(run.missing_sites)}. Start the missing workers and "
         "raise the budget. To accept the model as it is, revoke each such site's key with "
     )
-    return Verdict("failed", lack + advised("keys", "revoke", run.missing_sites[0]))
+    return Verdict("failed", lack + advised("keys", "revoke", run.missing_sites[0], *run.key_flags))

@@ -50,11 +50,14 @@ def site_key_names(folder: Path, regions: Mapping[str, str], data: Mapping[str, 
     return found
 
 
-def unused_keys(folder: Path, used: Collection[str]) -> list[str]:
-    """Return the other worker keys that are kept in the folder, as for an earlier start. An invite's is not."""
+def unused_keys(folder: Path, used: Collection[str], workers: Collection[str] = ()) -> list[str]:
+    """Return the other worker keys that are kept in the folder, as for an earlier start. An invite's is not.
+
+    Up to 0.12.0, `--after` allowed the keys of local `workers` without copying their files.
+    """
     keys = KeyFolder(folder)
     names = {key.name for key in keys.allowed() if key.role == "worker" and key.name not in used}
-    return sorted(filter(keys.has_file, names))
+    return sorted(name for name in names if name in workers or keys.has_file(name))
 
 
 def make_run_keys(folder: Path, workers: Iterable[str] = (), relays: Mapping[str, str] | None = None) -> Path:

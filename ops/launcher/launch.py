@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -192,7 +192,8 @@ class Launch:
         view = self._view(policy, clock.now())
         lines = {name: line for name, (_, line) in children.items()}
         policy.site_of = key_names(self.folder, self.config, self.state)
-        lines["broker"] += self._site_flags(set(policy.site_of.values()))
+        policy.key_flags = ("--keys", quote(str(self.folder.keys)))
+        lines["broker"] += self._site_flags(policy.site_of)
         chaos = self._chaos_session(lines, policy)
         display = make_display(make_console(), is_silent=self.is_json)
         follower = Follower(self.folder, poller, view, display, events=self.events, logger=logger, clock=clock)
@@ -220,11 +221,11 @@ class Launch:
         log = folder.log(culprit) if self._task else folder.errors(culprit)  # a script writes no structured log
         return replace(end, text=end.text + (f": {output}" if output else "") + f" (more in {log})")
 
-    def _site_flags(self, local: set[str]) -> list[str]:
+    def _site_flags(self, site_of: Mapping[str, str]) -> list[str]:
         """Tell the broker which sites to expect, in case the data is private."""
-        hosts = read_hosts(self.config.section("up", UpSettings).hosts)
+        local, hosts = set(site_of.values()), read_hosts(self.config.section("up", UpSettings).hosts)
         given = self.config.section("broker", BrokerSettings).spare_keys
-        spare = filter(None, (given, *unused_keys(self.folder.keys, {*local, *hosts})))
+        spare = filter(None, (given, *unused_keys(self.folder.keys, {*local, *hosts}, site_of)))
         is_raised = awaits_all(self.config, len(local), has_epochs=bool(self.folder.read_epoch_size()))
         return ["--spare-keys", ",".join(spare), *(["--min-sites", str(len(local))] if is_raised else [])]
 

@@ -12,7 +12,7 @@ from typing import Final, Self
 
 import click
 
-from isles.brokers.auth.key_state import read_key_state, write_key_state
+from isles.brokers.auth.key_state import KeyState, read_key_state, write_key_state
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.places import lock_store, query_index
@@ -103,9 +103,12 @@ class EarlierRun:
             write_key_state(new.keys, own.merged(state), own)
             return
         # With private data, a local worker that has a key would be a site of its own.
-        local = [client_file(new.keys, worker).name for worker in self.config.section("up", UpSettings).worker_ids]
+        local = self.config.section("up", UpSettings).worker_ids
         shutil.rmtree(staged := new.path / STAGED_KEYS, ignore_errors=True)
-        shutil.copytree(self.folder.keys, staged, ignore=shutil.ignore_patterns(*local))
+        files = (client_file(staged, worker).name for worker in local)
+        shutil.copytree(self.folder.keys, staged, ignore=shutil.ignore_patterns(*files))
+        dropped = KeyState(revoked=tuple(key.public for key in state.allowed if key.name in local))
+        write_key_state(staged, state.merged(dropped), state)
         if new.keys.exists():
             kept = next(path for n in itertools.count(1) if not (path := new.path / EARLIER_KEYS / str(n)).exists())
             kept.parent.mkdir(exist_ok=True)

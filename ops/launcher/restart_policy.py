@@ -199,6 +199,8 @@ class RestartPolicy:
     _completed_at: float | None = None
     site_of: Mapping[str, str] = field(default_factory=dict)
     """Worker -> the name of its key, where that may differ from its own."""
+    key_flags: Sequence[str] = ()
+    """As in `Situation`."""
     _sites_needed: Sequence[str] = ()
     _sites_missing: Sequence[str] = ()
     _awaits_sites: bool = False
@@ -536,6 +538,7 @@ class RestartPolicy:
             num_required=self.num_required,
             site_failure=self._site_failure(workers, failed),
             missing_sites=self._sites_missing,
+            key_flags=self.key_flags,
             has_script_ended=self.has_script and self._have_workers_ended() and self._is_current(now),
             stall=self._stall(now),
         )

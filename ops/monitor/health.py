@@ -132,7 +132,8 @@ def cooldown_text(state: RunState) -> str:
 
 def awaited_sites_text(status: Status) -> str:
     text = f"Waiting for {counted(status.sites_awaited, 'more site')} to join before the first step."
-    return f"{text} Missing: {', '.join(status.sites_missing)}." if status.sites_missing else text
+    remedy = "Revoke any key that no site will use, or start with fewer by setting --min-sites."
+    return f"{text} Missing: {', '.join(status.sites_missing)}. {remedy}" if status.sites_missing else text
 
 
 def automatic_cycle_seconds(status: Status) -> float:

@@ -15,6 +15,7 @@ def started(*, has_script=False):
     workers = [(name, "worker") for name in ("us-0", "eu-0", "eu-1")]
     policy = RestartPolicy.of(workers, drain_seconds=10, stall_seconds=0, has_script=has_script)
     policy.site_of = {"us-0": "us", "eu-0": "eu", "eu-1": "eu"}
+    policy.key_flags = ("--keys", "run/keys")
     policy.start(0.0)
     return policy
 
@@ -71,9 +72,16 @@ def test_the_status_after_the_last_work_decides_whether_a_site_is_missing(progre
     observe(policy, 3.0, progress, sites_missing=missing)
     assert policy.status == status
     assert ("without the private data of us" in policy.text) == bool(missing)
+    assert ("`isles keys revoke us --keys run/keys`" in policy.text) == bool(missing)
 
 
 def test_only_present_workers_and_invites_are_expected(tmp_path):
     make_run_keys(tmp_path, ["north-0", "south-0"])
     KeyFolder(tmp_path).issue("clinic", "worker", 0)
     assert unused_keys(tmp_path, {"north-0"}) == ["south-0", "worker"]
+
+
+def test_a_local_workers_key_is_spare_even_if_an_earlier_release_has_not_copied_its_file(tmp_path):
+    make_run_keys(tmp_path, ["north", "north-0"])
+    (tmp_path / "north-0.key").unlink()
+    assert unused_keys(tmp_path, {"north"}, ["north-0"]) == ["north-0", "worker"]

@@ -7,6 +7,7 @@ import pytest
 from isles.brokers.core.ledger import STORE_NAME
 from isles.brokers.store.places import lock_store
 from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.launcher.keys import make_run_keys, unused_keys
 from isles.ops.launcher.next_run import EarlierRun
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
@@ -72,3 +73,16 @@ def test_a_repeated_copy_keeps_the_invites_and_revocations_of_both_folders(folde
         KeyFolder(folder.keys).issue(invited, "worker", 0)
     hand_over(a, b)
     assert names(b.keys) == {"asia", "africa"}
+
+
+def test_the_next_run_expects_no_site_for_a_local_worker_of_the_last(folders):
+    a, b, _ = folders
+    a.config.write_text('[up]\nworkers = "us=2"\n')
+    make_run_keys(a.keys, ["us-0", "us-1"])
+    KeyFolder(a.keys).issue("clinic", "worker", 0)
+    for _ in range(2):
+        hand_over(a, b)
+    make_run_keys(b.keys, ["us"])
+    workers = {key.name for key in KeyFolder(b.keys).allowed() if key.role == "worker"}
+    assert workers.difference(unused_keys(b.keys, {"us"})) == {"us", "clinic"}
+    assert names(a.keys) >= {"us-0", "us-1"}
