@@ -113,7 +113,7 @@ def _unfinished(status: Status) -> Situation:
     if status.run_state is not None and status.run_state.is_finished:
         return Situation()
     if not workers and not any(one.is_live for one in status.learners) and _have_scripts_ended(status):
-        return Situation(has_script_ended=True)
+        return Situation(has_script_ended=True, missing_sites=status.sites_missing)
     if not failures:
         return Situation()
     regions = {one.report.region for one in workers}

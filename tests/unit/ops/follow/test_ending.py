@@ -171,6 +171,11 @@ def test_a_final_model_that_lacks_a_site_is_a_failure(missing, status):
     assert (end.status, "isles keys revoke clinic" in end.text) == (status, bool(missing))
 
 
+def test_scripts_that_have_returned_without_a_site_are_a_failure():
+    end = EndingWatch().judge(view_of(process("ended", NOW, code=0), sites_missing=("clinic",)), 0.0).end
+    assert (end.status, "without the private data of clinic" in end.text) == ("failed", True)
+
+
 def test_a_run_ends_short_of_its_budget_once_its_last_script_has_returned():
     watch, ended = EndingWatch(), process("ended", NOW - 5, code=0)
     assert watch.judge(view_of(ended, process("running", NOW)), 0.0) is None
