@@ -18,8 +18,9 @@ _SECRET_VARIABLE: Final = re.compile(r"TOKEN$|SECRET|PASSWORD|(API|ACCESS)_KEY")
 _SECRET_SETTING: Final = re.compile(
     r"""
       (secret|passw(or)?d|(api|access|secret)[_-]?key)=.{4}
-    | (token|\bsig|signature)=((?=\S*\d)[\w.~+/=:%-]{8}|[\w-]{20})  # not eos_token=<|im_end|>
-    | key=(?![/~.])(?=\S*\d)[\w.~+/=:-]{20}                          # neither a column nor a path
+    | ((?<![be]os_|pad_|unk_|sep_|cls_|max_)(?<!mask_)token|\bsig|signature)=
+      ((?=\S*\d)[\w.~+/=:%-]{8}|[\w-]{20})                           # not stop_token=<|im_end|>
+    | key=(?![/~.])(?=\S*\d[a-z])[\w.~+/=:-]{20}                     # neither a column nor a path
     | ://([^\s/@:]*:(?!\d+/|\*\*\*@)[^\s@]+|[\w-]{20,})@             # not a port, nor a user alone
     | \bhf_[a-z0-9]{20} | \bBearer\ \S{16} | PRIVATE\ KEY-----
     """,

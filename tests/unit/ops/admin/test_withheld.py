@@ -51,6 +51,7 @@ def new_record(settings):
         "url=https://a.test/x?sv=1&sig=abcd1234", "url=https://a.test/x?X-Amz-Signature=abcd1234",
         "repo=https://ghp_abcdefghijklmnopqrst@a.test/x", "hub=hf_abcdefghijklmnopqrstuv",
         "header=Bearer abcdefghijklmnop", "pem=-----BEGIN PRIVATE KEY-----",
+        "service_key=123e4567-e89b-12d3-a456-426614174000", "llm_key=sk-proj-Ab3dEf_9hIjKlMn0pQ-rStUv",
     ],
 )  # fmt: skip
 def test_a_key_or_password_is_recognised(setting):
@@ -63,6 +64,8 @@ def test_other_settings_are_not_taken_for_secrets():
         "eos_token": "<|end_2|>", "pad_token": "[PAD]", "max_tokens": 12345678, "label_key": "label_2", "secret": True,
         "tls_key": "/etc/certs/27/client.key", "url": "https://a.test:8080/@me/rows?split=train",
         "password_bits": 4096, "repo": "ssh://git@a.test/x", "api_key": "", "prompt": "Bearer of bad news",
+        "image_key": "observation.images.camera_1", "s3_key": "datasets/2026/train.parquet", "max_token": 12345678,
+        "mask_token": "extra_id_0", "sep_token": "unused123",
     }  # fmt: skip
     assert secret_settings(settings) == {}
 
