@@ -237,3 +237,16 @@ def test_a_site_with_a_region_keeps_its_count_on_another_host_with_more_rows(tmp
     shutil.rmtree(state_home)
     with open_unnamed(monkeypatch, tmp_path / "first", "two", 60, "eu") as ledger:
         assert count_steps(ledger.content.history) == 3
+
+
+def test_a_site_starts_in_a_folder_in_which_another_region_has_trained(tmp_path, monkeypatch):
+    with open_unnamed(monkeypatch, tmp_path / "shared", "one", 50, "us-east") as ledger:
+        ledger.write(ledger.content.model_copy(update={"history": [(NOISE, SAMPLE_RATE, 3)]}))
+    with open_unnamed(monkeypatch, tmp_path / "shared", "two", 60, "us") as ledger:
+        assert count_steps(ledger.content.history) == 0
+
+
+def test_a_released_ledger_of_another_host_is_not_missed(tmp_path, monkeypatch):
+    write_released_ledger(tmp_path / "shared/one/privacy.json", 7, "aa" * 8)
+    with pytest.raises(ConfigError, match="7 noisy steps"):
+        open_unnamed(monkeypatch, tmp_path / "shared", "two", 60, "us")

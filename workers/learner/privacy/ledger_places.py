@@ -22,6 +22,7 @@ from isles.workers.learner.identity import LEDGER_NAME, IdentityLock, host_name
 from isles.workers.learner.privacy.ledger import Ledger, count_steps, steps_in
 from isles.workers.learner.privacy.ledger_notes import NOTE_MARK, path_digest, read_notes, write_notes
 
+UNNAMED: Final = "unnamed"
 INVITE_SUFFIX: Final = "-" + 6 * "[0-9a-f]"
 """A regular expression and a glob for the random end of an invite's name. A site gets another with each invite."""
 
@@ -110,7 +111,7 @@ def ledger_places(
     # The next container or job has another host name, and so another ID and subfolder.
     learner = identity.name
     if is_named_after_host:
-        learner = "unnamed" + (learner.removeprefix(host_name(socket.gethostname())) if identity.folder else "")
+        learner = UNNAMED + (learner.removeprefix(host_name(socket.gethostname())) if identity.folder else "")
     site, home = site_name(learner, key_name, region), state_folder() / "privacy"
     script = host_name(Path(getattr(sys.modules.get("__main__"), "__file__", None) or "python").stem)
     data = f"{script}-{num_examples}"
@@ -123,7 +124,9 @@ def ledger_places(
             # Without a key or region, only their data tells apart the sites that share a folder.
             name = f"{site}-{data}" if site == learner else site
             in_checkpoints.append(folder.parent / f"privacy-{name}.json")
-            others += [*folder.parent.glob(f"*/{LEDGER_NAME}"), *folder.parent.glob(f"privacy-{site}*.json")]
+            # Only the name of such a copy tells whose a ledger is. Early releases kept none.
+            has_copies = any(folder.parent.glob("privacy-*.json"))
+            others += folder.parent.glob(f"privacy-{UNNAMED}*.json" if has_copies else f"*/{LEDGER_NAME}")
         in_home[:0] = [home / "folders" / f"{path_digest(path)}.json" for path in in_checkpoints]
     others = sorted({other.with_stem(other.stem.partition(NOTE_MARK)[0]) for other in others})
     return LedgerPlaces(tuple(in_checkpoints), tuple(in_home) if home.is_absolute() else (), tuple(others))
