@@ -54,8 +54,8 @@ services:
       - |
         cd /password
         umask 077
-        if [ -z "$$GIVEN" ] && [ ! -s made ] && [ ! -e /postgres/PG_VERSION ]; then
-          od -An -N16 -tx1 /dev/urandom | tr -d ' ' > made
+        if [ ! -e /postgres/PG_VERSION ] && { [ -n "$$GIVEN" ] || [ ! -s made ]; }; then
+          printf %s "$${GIVEN:-$$(od -An -N16 -tx1 /dev/urandom | tr -d ' ')}" > made
         fi
         if [ -s made ]; then made=$$(cat made); else made=isles-local; fi
         text=$${GIVEN:-$$made}

@@ -53,10 +53,10 @@ def test_the_cluster_makes_a_password_and_a_database_keeps_its_own(merged, start
     for name in ("password", "postgres"):
         (tmp_path / name).mkdir()
     found = set()
-    for exists in (has_database, True):
+    for exists, variable in [(has_database, given), (True, given), (True, "")]:
         if exists:
             (tmp_path / "postgres/PG_VERSION").touch()
-        start("sh", "-ec", text, GIVEN=given).finish()
+        start("sh", "-ec", text, GIVEN=variable).finish()
         found.add((tmp_path / "password/text").read_text())
     [password] = found
     assert re.fullmatch(re.escape(given) or ("isles-local" if has_database else "[0-9a-f]{32}"), password)
