@@ -257,6 +257,8 @@ def check_index(run: Path) -> None:
         with closing(SqliteSnapshot(path)) as snapshot:
             found = snapshot.check_integrity()
     except (UsageError, sqlite3.Error) as error:
+        if isinstance(error, UsageError) and error.__cause__ is None:
+            raise
         if type(cause := error.__cause__ or error) is not sqlite3.DatabaseError:
             return  # cannot be opened or read: the next reader reports a more specific error
         found = str(cause)
