@@ -62,16 +62,7 @@ def open_streams(
     """
     notes, given, each = Notes(), settings.weights(), settings.per_source()
     excludes = settings.data_rules.excludes_validation_rows
-    listings = [list_source(one, "data", notes) for one in each]
-    evaluation = list_source(settings, "eval_data", notes) if settings.eval_data else None
-    if evaluation is not None:
-        listings = [_without(listing, evaluation, notes, with_copies=excludes) for listing in listings]
-    elif len(listings) > 1:
-        check_disjoint(
-            [one.store.label for one in listings],
-            [_by_identity(one, one.train) for one in listings],
-            [_by_identity(one, one.validation) for one in listings],
-        )
+    listings, evaluation = _list_files(settings, notes)
     converter, labels = Converter(make_builder(notes), notes), short_labels([one.data for one in each])
     sources, samples, previews, sample_warnings, lengths = [], [], [], [], []
     validation: list[_Sample] = []
@@ -176,6 +167,22 @@ def _without(listing: Listing, evaluation: Listing, notes: Notes, *, with_copies
     if not rest:
         raise UsageError(f"--eval-data names all files of {listing.store.label}. Leave it out to hold out a sample.")
     return replace(listing, train=rest)
+
+
+def _list_files(settings: DataSettings, notes: Notes) -> tuple[list[Listing], Listing | None]:
+    """List each source of `--data`, and `--eval-data`, whose files are left out of the sources."""
+    listings = [list_source(one, "data", notes) for one in settings.per_source()]
+    evaluation = list_source(settings, "eval_data", notes) if settings.eval_data else None
+    if evaluation is not None:
+        excludes = settings.data_rules.excludes_validation_rows
+        listings = [_without(listing, evaluation, notes, with_copies=excludes) for listing in listings]
+    elif len(listings) > 1:
+        check_disjoint(
+            [one.store.label for one in listings],
+            [_by_identity(one, one.train) for one in listings],
+            [_by_identity(one, one.validation) for one in listings],
+        )
+    return listings, evaluation
 
 
 def _describe(label: str, weight: float, listing: Listing, source: StreamedSource) -> str:
