@@ -23,6 +23,7 @@ CLASSES = {
     "numbers and digests, with fixed words": "Hello.fingerprints",
     "packed rates times decays": "Contribution.decay MergeInput.decay",
     "maps of numbers": "Contribution.cursor Leave.untrained Report.versions Shards.returned",
+    "from a private site, only numbers and the names of optimizers' settings": "Report.settings",
     "never sent by a private site's worker": "SavedModel.path Shards.data_sample",
 }
 

@@ -81,7 +81,7 @@ def configure(tmp_path: Path) -> Callable[..., Config]:
             "worker.drain_timeout_seconds": "0.2", "worker.checkpoint_dir": str(tmp_path / "checkpoints"),
             "outer.id": "outer", "evaluator.broker": address, "evaluator.niceness": "0", "sync.num_fragments": "1",
             "run.tokens": "1000000", "task.corpus": str(corpus), "task.layers": "1", "task.width": "16",
-            "task.heads": "1", "task.context": "16", "task.batch_size": "2",
+            "task.heads": "1", "task.context": "16", "task.batch_size": "2", "evaluator.save_dir": str(tmp_path),
         }  # fmt: skip
         values |= {key.replace("__", "."): value for key, value in settings.items()}
         return resolve(section_models(), flags=[Override(key, value, "the test") for key, value in values.items()])

@@ -71,6 +71,7 @@ STARTERS = {
     "ops/chaos/compose.py": "docker commands",
     "ops/compose/next_run.py": "none; it catches the timeout of the export below",
     "ops/compose/replaced_run.py": "`isles export`, for the model of a run that NEXT_RUN replaces",
+    "ops/compose/requirements.py": "pip, for the requirements of a script",
     "ops/hosts/agent.py": "detaches itself from the ssh session",
     "ops/hosts/bootstrap.py": "uv, pip and nvidia-smi on an SSH host",
     "workers/learner/tensors/device.py": "nvidia-smi, for the compute mode",

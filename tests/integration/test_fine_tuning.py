@@ -80,7 +80,7 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(
     best = small_run.run_dir / "models" / "best"
     lowest = min(one["value"] for one in small_run.events("evaluator") if one["event"] == "loss.evaluated")
     assert chat_loss(best, held_out) == pytest.approx(lowest, abs=1e-4)
-    assert str(best) in output
+    assert (str(best) in output) == summary["is_best_better"]
     saved = sorted((small_run.run_dir / "models").glob("tokens-*"))
     assert chat_loss(saved[0], held_out) < summary["val_loss_first"]
     merged = small_run.run_dir.parent / "merged"

@@ -92,6 +92,11 @@ def own_loop(clone):
     clone.train("--workers=2 --tokens=50k -- python examples/own_loop.py")
 
 
+def recommender(clone):
+    clone.run("pip install -e '.[train]'")
+    clone.train("--workers=1 --tokens=50k -- python examples/recommender/train.py")
+
+
 def trl(clone):
     clone.train("--workers=1 -- python examples/trl_sft.py")
 
@@ -150,6 +155,7 @@ JOBS = {
     f"{PINNED} -e '.[hf]'": fine_tune,
     f"{PINNED} -e '.[bitsandbytes]'": four_bits,
     "pip install -e '.[train]'": own_loop,
+    "pip install -r examples/recommender/requirements.txt": recommender,
     "pip install -e '.[trl]'": trl,
     "pip install -e '.[opacus]'": opacus,
     f"{PINNED} -e '.[dashboard]'": dashboard,
@@ -162,7 +168,8 @@ JOBS = {
 def test_every_installation_command_has_a_job():
     pages = [ROOT / name for name in ("README.md", "docs/README.md", "docs/tutorial.md")]
     text = "\n".join(path.read_text(encoding="utf-8") for path in (*pages, *ROOT.glob("docs/guides/*.md")))
-    assert {one.rstrip() for one in re.findall(r"(?:pip|make) install[^`#\n]*", text)} == set(JOBS)
+    commands = re.findall(r"(?<!RUN )(?:pip|make) install[^`#\n]*", text)  # a Dockerfile's line needs an image
+    assert {one.rstrip() for one in commands} == set(JOBS)
 
 
 @pytest.mark.soak

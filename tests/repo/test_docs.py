@@ -54,7 +54,7 @@ LEARNER_ATTRIBUTES = set(dir(Learner))
 COMMAND_SETTINGS = {"goodput": Scenario, "plan": PlanSettings}
 """Settings that exist only as flags."""
 
-FILE_EXTENSIONS = {"json", "safetensors"}
+FILE_EXTENSIONS = {"json", "safetensors", "txt"}
 """Names with these endings are files, not log events."""
 
 
@@ -237,7 +237,7 @@ def test_snippets_are_found() -> None:
 
 
 def test_code_blocks_use_known_languages() -> None:
-    known = {"", "sh", "python", "toml", "json", "text", "yaml"}
+    known = {"", "sh", "python", "toml", "json", "text", "yaml", "dockerfile"}
     assert [snippet.place for snippet in SNIPPETS if snippet.language not in known] == []
 
 

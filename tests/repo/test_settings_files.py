@@ -42,7 +42,8 @@ def test_every_variable_of_the_compose_file_is_a_valid_setting(root: Path) -> No
     assert services["keys"].pop("ISLES_BROKER__HEALTH_PORT") == services["broker"]["ISLES_BROKER__HEALTH_PORT"]
     assert not any(services.pop("keys").values())
     assert services.pop("prepare") == services.pop("follower") == services.pop("wait") == {}
-    assert services.pop("rollback") == services.pop("region-keys") == services.pop("relay") == {}
+    assert services.pop("rollback") == services.pop("relay") == {}
+    assert services.pop("region-keys") == {"ISLES_WORKER__AWAIT_RUN": "true"}
     assert services.pop("progress") == {}
     assert services.pop("worker") == {"ISLES_WORKER__INVITE": "/keys/worker.key"}
     regional = {f"{kind}-{region}" for kind in ("relay", "worker") for region in ("us", "eu", "asia", "au")}
