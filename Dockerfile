@@ -51,6 +51,7 @@ RUN case "$TORCH_SOURCE" in \
       exit 2; \
     fi \
  && $INSTALL "$@" -r train.txt
+
 # In an image that builds on this one, `pip` must belong to the Python that runs.
 RUN /srv/isles/bin/python -m ensurepip --default-pip
 
