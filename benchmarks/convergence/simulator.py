@@ -36,7 +36,6 @@ from isles.outer.rounds.rate_factors import MomentumHistory
 from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.rounds.step_scales import StepScales
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
-from isles.outer.screening.sketch import momentum_sketch
 from isles.outer.weights import token_weight
 from isles.proto.codec import decode, encode
 from isles.proto.messages import (
@@ -743,7 +742,7 @@ class Simulator:
         deltas = (opened.decoded for opened in merged)
         made = make_version(self.states[fragment], deltas, record, self.sync, self.manifest.slices(fragment))
         self.states[fragment] = made.state
-        one.momenta.add(head, record, head.parameters_digest, momentum_sketch(made.state.momentum))
+        one.momenta.add(head, record, head.parameters_digest, made.momentum_sketch())
         self.down.add(len(made.update), made.state.parameters.size)
         one.version, one.merge_at, one.pending = one.version + 1, None, {}
         self.participants.append(len(merged))

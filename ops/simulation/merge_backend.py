@@ -50,6 +50,9 @@ class Version:
     def optimizer_digest(self) -> str:
         return ref_of(self.state.remainder).digest
 
+    def momentum_sketch(self) -> bytes:
+        return b""
+
 
 def make_version(start: Values, deltas: Sequence[Pair]) -> tuple[Pair, Values]:
     """Apply the summed deltas and return the quantised update and the next state, which keeps the residual."""

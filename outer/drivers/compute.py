@@ -11,7 +11,6 @@ from isles.outer.drivers.context import Slot, StateStore
 from isles.outer.merge.interface import Merge, MergeBackend, Part
 from isles.outer.rounds.recovery import StatePoint
 from isles.outer.screening.payload_cache import Payload
-from isles.outer.screening.sketch import momentum_sketch
 from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef
 from isles.proto.runtime.digests import digest_of
@@ -55,7 +54,7 @@ def compute_version(merge: Merge, start: CachedState, states: StateStore) -> Unc
         return made
     point = StatePoint(start.point.version + 1, made.parameters_digest, made.optimizer_digest)
     encoded = with_blob_ref(made.update)
-    sketch = momentum_sketch(made.state.momentum)  # the cache may release the vectors that it is given
+    sketch = made.momentum_sketch()  # the cache may release the vectors that it is given
     return UncommittedVersion(CachedState(point, states.put(made.state)), made.update, encoded.blob, sketch)
 
 

@@ -62,6 +62,9 @@ class StepResult(Protocol):
     def optimizer_digest(self) -> str:
         """Digest of the momentum and the downlink residual."""
 
+    def momentum_sketch(self) -> bytes:
+        """Return a few values that are linear in the momentum, or none if there is no momentum."""
+
 
 class PayloadSink(Protocol):
     """Consumes payloads in order."""

@@ -19,6 +19,7 @@ from isles.outer.merge.decay import NO_DECAY, Shares, find_decay, remove_decay, 
 from isles.outer.merge.rules import CHUNK_VALUES, Accumulator, spans, start_merge
 from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
+from isles.outer.screening.sketch import momentum_sketch
 from isles.proto.codec import decode, encode
 from isles.proto.codec.buffer_changes import marked
 from isles.proto.codec.parallel import vector_digest
@@ -51,6 +52,9 @@ class NewVersion:
     """Payload in the run's downlink codec. The old parameters plus its decoded values equal the new parameters."""
     parameters_digest: str
     optimizer_digest: str
+
+    def momentum_sketch(self) -> bytes:
+        return momentum_sketch(self.state.momentum)
 
 
 def make_version(

@@ -15,13 +15,14 @@ import math
 from collections import deque
 from collections.abc import Mapping
 from statistics import median_low
-from typing import Final, NamedTuple
-
-import numpy as np
-import numpy.typing as npt
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from isles.proto.messages import MergeRecord, VersionInfo
 from isles.proto.run.ids import ContributionId
+
+if TYPE_CHECKING:
+    import numpy as np
+    import numpy.typing as npt
 
 NEAR_ROUNDS: Final = 2
 """The round just before shares the inner optimizers' momentum and the codecs' residuals with D."""
@@ -87,6 +88,8 @@ class MomentumHistory:
         self._carried *= recipe.momentum**recipe.fraction
         if self._sketches and self._fraction < WHOLE_FRACTION:
             return
+        import numpy as np  # the fault simulator has no sketches, and loads no tensor library
+
         momentum = np.frombuffer(sketch, "<f4").astype(np.float64)
         if len(self._sketches) >= NEAR_ROUNDS:
             gradient = momentum - self._carried * self._sketches[-1]
@@ -142,5 +145,5 @@ def _is_dominated(recipe: MergeRecord, norms: Mapping[ContributionId, float | No
 
 def _cosine(first: npt.NDArray[np.float64], second: npt.NDArray[np.float64]) -> float:
     """Sum without BLAS, whose threads would keep a core busy."""
-    lengths = math.sqrt(np.square(first).sum() * np.square(second).sum())
+    lengths = math.sqrt((first * first).sum() * (second * second).sum())
     return float((first * second).sum()) / lengths if lengths else 0.0
