@@ -44,7 +44,7 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None, hi
     elif summary.progress < 1 and budget is not None and "train longer" in steps:
         steps["train longer"] = hints.after_finish(folder, summary.task, budget)
     is_spent = summary.sites and all(site.is_privacy_spent for site in summary.sites)
-    if is_spent or (best is not None and summary.early_stop is None):  # more tokens would not help
+    if is_spent or best is not None:  # more tokens would not help
         steps.pop("train longer", None)
     if plan.get("can_sample") is False:
         steps.pop("sample", None)

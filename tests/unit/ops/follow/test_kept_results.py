@@ -78,7 +78,7 @@ def test_the_commands_use_the_best_model_only_if_the_last_is_worse(folder, print
     assert text.count(" --best ") == 2 * leads
     assert ("best loss 2.000 at 40 tokens" in text.partition("validation loss")[0]) == leads
     assert "rollback" not in text
-    assert ("train longer" in text) == (not leads or summary.early_stop is not None)
+    assert ("train longer" in text) != leads
 
 
 def test_a_best_model_without_a_folder_gets_an_export_command(folder, printed):
