@@ -9,7 +9,7 @@ import copy
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import cache, cached_property, partial
 from itertools import chain, pairwise
 from pathlib import Path
@@ -159,7 +159,7 @@ class TextBuilder:
         yield from self._last_windows()
 
     @contextmanager
-    def excluding(self) -> Iterator[None]:
+    def _excluding(self) -> Iterator[None]:
         """Skip, in later training data, the rows and documents that are read in this context."""
         self._has_keys = self._collects_keys = True
         yield
@@ -167,8 +167,16 @@ class TextBuilder:
 
     def exclude(self, files: list[Path]) -> None:
         """Skip the rows and documents of these files in the training split. They are read, but not tokenised."""
-        with self.excluding(), ReadProgress("Reading validation data", files) as progress:
+        with self._excluding(), ReadProgress("Reading validation data", files) as progress:
             deque(self._plan_files(files, progress, Position()), maxlen=0)
+
+    def exclude_records(self, records: Iterable[tuple[str, Any]]) -> None:
+        """Do the same for (place, record) pairs of the source that was converted last."""
+        with self._excluding():
+            for place, record in records:
+                with suppress(UsageError):  # a copy of a malformed record is skipped anyway
+                    deque(self._plan_record(record, place), maxlen=0)
+        self._early_notes.take()
 
     def state(self) -> dict[str, Any]:
         """Return, as JSON values, what a new builder needs to continue after the last group."""

@@ -32,6 +32,8 @@ NO_LABELS: Final = "none"
 
 CLASS_ROWS_MIN: Final = 5
 """Fewer ratings may all be of one answer by chance."""
+RATED_RECORDS_KEPT: Final = 50
+"""Enough records of a stream's sample to show that its answers vary."""
 
 MISSING: Final = frozenset({"", "none", "null", "nan", "na", "n/a", "#n/a", "-", "?"})
 """Ways to write that a row has no label."""
@@ -102,8 +104,13 @@ def _shared(first: list[Any], second: list[Any]) -> int:
 
 
 def class_records(records: Sequence[Any]) -> list[Any]:
-    """Return, for each column that could hold labels, the first record which shows that it holds classes or scores."""
-    return [one for name in LABELS for one in islice((one for one in records if _has_class(one, name)), 1)]
+    """Return the first records that show whether a column of labels holds classes, scores or ratings."""
+    classes = [one for name in LABELS for one in islice((one for one in records if _has_class(one, name)), 1)]
+    return [*classes, *islice((one for one in records if _is_boolean(_row(one).get("label"))), RATED_RECORDS_KEPT)]
+
+
+def _row(record: Any) -> dict[str, Any]:
+    return {column_key(name): value for name, value in record.items()} if isinstance(record, dict) else {}
 
 
 def _has_class(record: Any, name: str) -> bool:
@@ -193,12 +200,12 @@ class AnswerLabels:
     def _decides_answer(self) -> bool:
         """Return whether true and false each come with a single answer, as classes do."""
         seen = {True: Counter[str](), False: Counter[str]()}
-        for record in self._records():
-            row = {column_key(name): value for name, value in record.items()} if isinstance(record, dict) else {}
+        for row in map(_row, self._records()):
             if _is_boolean(row.get("label")):
                 answer: Any = parsed_cell(next((row[name] for name in self._answers if name in row), None))
                 answers = seen[bool(as_flag(row["label"]))]
                 answers[str(answer[-1] if is_chat(answer) else answer)] += 1
                 if len(answers) > 1:
                     return False
-        return min(answers.total() for answers in seen.values()) >= CLASS_ROWS_MIN
+        # A file may hold one class, and a stream must be refused by its sample, however small.
+        return self._settings.streaming or max(answers.total() for answers in seen.values()) >= CLASS_ROWS_MIN

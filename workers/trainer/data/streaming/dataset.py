@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -81,9 +81,8 @@ def open_streams(
     for listing, own in zip(listings, each, strict=True):
         supplied = evaluation or listing
         if supplied.validation and (evaluation is None or not validation):
-            validated = StreamedSource(supplied.store, supplied.validation, own, converter)
-            with converter.builder.excluding() if excludes else nullcontext():
-                validation.append(sample(validated, supplied))
+            validated = StreamedSource(supplied.store, supplied.validation, own, converter, is_excluded=excludes)
+            validation.append(sample(validated, supplied))
             sample_warnings.append(_sample_warning(supplied, validated))
             converter.builder.take_previews()
         source = StreamedSource(

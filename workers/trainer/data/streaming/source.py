@@ -63,6 +63,8 @@ POINT_FILES: Final = 8
 """Files of average size that a point may take. Each needs a request."""
 HELD_OUT_SHARE: Final = 0.02
 """Limit of the sample's size, as a share of a small source's bytes."""
+EXCLUDED_BYTES_MAX: Final = 16 << 20
+"""Supplied validation data up to this size is read whole at every start, which takes seconds."""
 WARNINGS_MAX: Final = 20
 """Warnings about skipped records that are shown in full. After them, only every doubling of their number is."""
 
@@ -144,6 +146,7 @@ class StreamedSource:
         converter: Turns their records into examples.
         num_shards_max: Limit of `num_shards`.
         holds_out: Whether `blocks` leaves out the records of `sample`.
+        is_excluded: Whether `sample` makes the converter skip the rows of these files in all later sources.
     """
 
     def __init__(
@@ -155,6 +158,7 @@ class StreamedSource:
         *,
         num_shards_max: int = SHARDS_MAX,
         holds_out: bool = False,
+        is_excluded: bool = False,
     ) -> None:
         self.parts = Parts(files)
         self.num_shards = min(len(self.parts), num_shards_max)
@@ -173,7 +177,7 @@ class StreamedSource:
         """The source's size without the columns that are left out."""
         self._picks: dict[int, Pick] = {}
         """By the index of their part."""
-        self._holds_out = holds_out
+        self._holds_out, self._is_excluded = holds_out, is_excluded
         self._classes: list[Any] = []
         """Records of the sample which show that a column holds classes, although a block may have only 0 and 1."""
         self._num_warnings = 0
@@ -192,9 +196,20 @@ class StreamedSource:
         self._reader.note_unused_columns(notes)
         self._classes = class_records([record for part in taken for record in part.classes])
         examples = [self._converter.examples(part.records, self._classes, self._refuse) for part in taken]
+        if self._is_excluded:
+            self._exclude(taken)
         if not self._rules.samples_streams_by_size:
             return [example for part in examples for example in part]
         return balanced(examples, [part.records for part in taken], list(self._picks.values()))
+
+    def _exclude(self, taken: Sequence[_Taken]) -> None:
+        def rows(index: int) -> Pairs:
+            records = self._records(index, Notes(), lambda _: None, lambda *_: None, REQUEST_BYTES)
+            return [pair for pair in records if not isinstance(pair[1], Document | Tokens)]
+
+        indices = range(len(self.parts) if self.parts.num_bytes <= EXCLUDED_BYTES_MAX else 0)
+        for records in (*(part.records for part in taken), *concurrently(rows, indices, self._reader.store.label)):
+            self._converter.builder.exclude_records(records)
 
     @property
     def has_small_sample(self) -> bool:

@@ -78,15 +78,28 @@ def test_a_label_that_may_be_a_class_needs_a_flag(write, load, labels):
     assert [load(name, **choice).counts["num_examples"] for choice in choices] == [20, 10, 10]
 
 
-def test_a_stream_is_refused_although_its_sample_has_one_class(write, load):
+@pytest.mark.parametrize("labels", [(1, 0), (True, False)])
+def test_a_stream_is_refused_although_its_sample_has_one_class(write, load, labels):
     with pytest.raises(UsageError, match="--label-column none"):
-        load(write("a.jsonl", reviews((1, 0))), streaming=True)
+        load(write("a.jsonl", reviews(labels)), streaming=True)
+
+
+@pytest.mark.parametrize("num_others", [0, 10])
+def test_a_class_is_not_dropped_if_it_is_rare_or_has_its_own_file(write, load, num_others):
+    rows = reviews((False, True))
+    write("d/a.jsonl", rows[0 : 20 if not num_others else 4 : 2] + rows[1 : 2 * num_others : 2])
+    write("d/b.jsonl", rows[1::2])
+    with pytest.raises(UsageError, match="--label-column none"):
+        load("d")
 
 
 def test_ratings_that_cannot_be_classes_need_no_flag(write, load):
     varied = [row | {"completion": f"Answer {number}"} for number, row in enumerate(reviews((False, True)))]
     for rows, count in ((varied, 10), (reviews((0, 1), "kto_tag"), 10), (reviews((1, 1)), 20)):
         assert load(write("a.jsonl", rows)).counts["num_examples"] == count
+    rows = [{"prompt": f"<{number}>", "completion": f"A{number}", "label": number % 2 == 0} for number in range(60)]
+    stream = load(write("b.jsonl", rows), streaming=True, eval_data=write("c.jsonl", rows[:4]))
+    assert trained_numbers(stream) == list(range(4, 60, 2))
 
 
 LAYOUTS = {
@@ -115,6 +128,13 @@ def test_supplied_validation_rows_are_not_trained_on(write, load, layout, stream
     write("d/validation.jsonl", [LAYOUTS[layout](number) | {"id": 1} for number in range(57, 0, -3)])
     assert trained_numbers(load(**given, streaming=streaming)) == [n for n in range(40) if n % 3 or not n]
     assert trained_numbers(load(**given, streaming=streaming, data_version=10)) == list(range(40))
+
+
+def test_a_stream_leaves_out_validation_rows_beyond_its_sample(write, load):
+    rows = [{"prompt": f"<{number}>" + "." * 20_000, "completion": "ok"} for number in range(60)]
+    data = load(write("a.jsonl", rows), context=30_000, eval_data=write("b.jsonl", rows[20:]), streaming=True)
+    assert len(data.validation) < 40
+    assert trained_numbers(data) == list(range(20))
 
 
 def test_the_start_of_a_text_file_is_not_trained_on(write, load):
