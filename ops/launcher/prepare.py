@@ -147,6 +147,7 @@ def derived_keys(config: Config) -> set[str]:
     keys |= {f"evaluator.{name}" for name in FOLLOW_THE_RUN}
     if kind.is_built_in:
         keys |= {f"task.{key}" for key in TaskSettings.model_fields if kind.needs_model or key not in ALWAYS_RECORDED}
+        keys.add("task.context")
         if config.section("task", TaskSettings).optimizer == "muon":
             keys.add("task.learning_rate")
     if kind.needs_model:

@@ -91,7 +91,7 @@ class DataRules:
     excludes_validation_rows = _Since(11)
     """Rows and documents of supplied validation data are left out of training."""
     fits_context = _Since(11)
-    """Without `--context`, the context of a pretrained model grows until the rows fit."""
+    """Without `--context`, the context grows until the rows fit."""
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,7 @@ from isles.workers.learner.private_names import BatchNorm
 from isles.workers.learner.tensors.memory import is_out_of_memory
 from isles.workers.sampling.sampler import ExampleSampler, sampled_row
 from isles.workers.trainer.data.classes import covering
+from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.row_keys import ranked
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
@@ -192,6 +193,8 @@ class DataTask(MicroBatchTask):
     """At a private site: the run's data flags that it uses."""
     flag_warnings: Sequence[str] = ()
     """About those that it does not use."""
+    data_context = Context.of(0)
+    """If it is fitted, `config` has the context that the rows need."""
     _validates_all = False
 
     @abstractmethod
@@ -216,6 +219,11 @@ class DataTask(MicroBatchTask):
             if self.inherited_flags:
                 error.args = (f"{error} The run's {self.inherited_flags} applies unless you pass your own.",)
             raise
+
+    @property
+    def config(self) -> TaskSettings:
+        is_fitted = self.data_context.is_fitted
+        return self._settings.model_copy(update={"context": self.data.context}) if is_fitted else self._settings
 
     @property
     def shared_settings(self) -> dict[str, Scalar]:

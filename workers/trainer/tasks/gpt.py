@@ -15,6 +15,7 @@ from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.uploads import upload
 from isles.workers.sampling.shards import ShardPlan, ShardReader, validation_windows
+from isles.workers.trainer.data.context import CONTEXT_MAX, Context, load_fitted
 from isles.workers.trainer.data.corpus import Corpus, load_corpus
 from isles.workers.trainer.models.gpt import GPT, VOCABULARY, GPTConfig
 from isles.workers.trainer.tasks.configured import Batch, MicroBatchTask, TextTask, content_digest
@@ -47,7 +48,7 @@ class _GPTModel(MicroBatchTask):
     """Builds the byte-level GPT and samples from it."""
 
     def build_model(self, seed: int) -> GPT:
-        settings = self._settings
+        settings = self.config
         config = GPTConfig(settings.layers, settings.width, settings.heads, settings.context)
         return GPT(config, torch.Generator().manual_seed(seed))
 
@@ -62,10 +63,24 @@ class _GPTModel(MicroBatchTask):
 class GPTDataTask(_GPTModel, TextTask):
     """A byte-level GPT on the examples of `--data`."""
 
+    def __init__(self, settings: TaskSettings) -> None:
+        super().__init__(settings)
+        tokens, is_given = settings.context, "context" in settings.model_fields_set
+        limit = tokens if settings.private_data else CONTEXT_MAX  # the rows of one site must not shape the model
+        self.data_context = Context.of(tokens) if is_given else Context.default(settings, tokens, limit)
+
     def _load_data(self) -> PreparedData:
         from isles.workers.trainer.data.dataset import load_text
 
-        return load_text(self._settings, None, self._settings.context + 1, vocab_size=VOCABULARY)
+        def load(context: Context) -> PreparedData:
+            tokens = context.tokens + 1  # the last byte is only a target
+            return load_text(self._settings, None, Context(tokens, tokens, context.is_fitted), vocab_size=VOCABULARY)
+
+        return load_fitted(load, self.data_context)
+
+    @property
+    def shared_settings(self) -> dict[str, Scalar]:
+        return super().shared_settings | {"context": self.config.context}
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         model = _checked(model)

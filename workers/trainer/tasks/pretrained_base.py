@@ -165,11 +165,6 @@ class PretrainedTask(DataTask):
     def _load_data(self) -> PreparedData:
         return load_fitted(partial(self.read_data, self._settings, self._source), self.data_context)
 
-    @property
-    def config(self) -> TaskSettings:
-        is_fitted = self.data_context.is_fitted
-        return self._settings.model_copy(update={"context": self.data.context}) if is_fitted else self._settings
-
     def _context_metadata(self) -> dict[str, Scalar]:
         """Return the context for the run record. One site's rows say nothing about another's, and are private."""
         if self._metadata:

@@ -42,7 +42,7 @@ class _TrainingSettings(BaseModel):
         Trait.ON_CARD,
     ] = Field(
         default=64,
-        description="tokens per example; by default what the rows need, 1024 for text, or 64 for the built-in GPT",
+        description="tokens per example; by default what the rows need; for text, 1024 with --model and otherwise 64",
     )
     batch_size: Annotated[
         int,

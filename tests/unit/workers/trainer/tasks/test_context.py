@@ -39,8 +39,8 @@ def rows(tmp_path):
 
 def start(**settings):
     """Return the task of a run's first worker, and the run's record."""
-    task = load_task("hf", settings)
-    run = NewRun("main", SyncSettings(), Budget(tokens=9), 1, "hf", shared_task_settings(task), task.corpus_digest)
+    task = load_task(name := "hf" if "model" in settings else "gpt", settings)
+    run = NewRun("main", SyncSettings(), Budget(tokens=9), 1, name, shared_task_settings(task), task.corpus_digest)
     return task, run.record(run.manifest(describe(task.build_model(1))))
 
 
@@ -117,6 +117,24 @@ def test_each_private_site_keeps_its_own_rows_whole(model, rows):
     with pytest.raises(UsageError, match=f"--context {LIMIT} "):
         site([20, LIMIT + 1])
     assert site([20, LIMIT + 1], context=LIMIT) == [20, LIMIT]
+
+
+@pytest.mark.parametrize("streaming", [False, True])
+def test_the_built_in_gpt_grows_with_its_rows(rows, streaming):
+    own = {"data": rows([20, 200] * 10), "streaming": streaming, "layers": 1, "width": 8}
+    task, record = start(**own)
+    assert record.task_settings["context"] == 256
+    for worker in (task, make_task(record, "gpt", own)):
+        assert not worker.data.counts["num_truncated"]
+        assert worker.loss(worker.build_model(1), worker.largest_batch(1)).isfinite()
+    for cut in ({"context": 64}, {"data_version": 10}):
+        assert start(**own, **cut)[1].task_settings["context"] == 64
+
+
+def test_private_rows_that_exceed_the_built_in_gpt_need_a_context(rows):
+    with pytest.raises(UsageError, match="--context 64 "):
+        start(data=rows([20, 200]), private_data=True)
+    assert lengths_of(start(data=rows([20, 200]), private_data=True, context=256)[0]) == [20, 200]
 
 
 def test_a_classifier_reads_long_texts_whole(tmp_path, monkeypatch):
