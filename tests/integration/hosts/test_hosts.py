@@ -180,6 +180,20 @@ def test_a_script_follows_the_list_of_hosts_and_exits_without_its_launcher(site,
     assert [path for path in files if SECRET.encode() in path.read_bytes()] == []
 
 
+@pytest.mark.soak
+def test_a_private_run_waits_for_each_host_until_it_is_taken_off_the_list(site, small_run, tmp_path):
+    run, hosts = small_run, tmp_path / "hosts.txt"
+    site.add_on_loopback("gpu1")
+    site.add_unreachable("gone")
+    hosts.write_text("eu=gpu1\nap=gone\n")
+    flags = ("--private-data", "--workers=us=1", "--relays", "--ranks=2", "--tokens=20k", "--no-evaluator")
+    up = run.begin(*flags, f"--hosts=@{hosts}", *host_flags(site), "--step-seconds=0.2")
+    run.read_until(up, "waiting for 1 more site to join (missing: ap-gone)")
+    hosts.write_text("eu=gpu1\n")
+    assert [one["site"] for one in run.finish(up)["sites"]] == ["eu-gpu1", "us"]
+    assert run.contributors() == {"eu-gpu1", "us-0"}
+
+
 def test_each_refusal_of_sshd_is_shown_with_its_remedy(site, small_run):
     site.add_on_loopback("no-python", variables="PATH=/nowhere")
     for name in ("wrong-key", "new-host", "changed-host"):
