@@ -27,8 +27,10 @@ _SECRET_SETTING: Final = re.compile(
     re.IGNORECASE | re.VERBOSE,
 )
 """Matches NAME=VALUE. Narrower than the others, because a false match refuses a setting or loses its value."""
-_SECRET_ARGUMENT: Final = re.compile(r"(?:^|_)(?:KEY|PASS|PASSWD|PWD|AUTH|AUTHORIZATION|CREDENTIALS?)$|APIKEY")
-_IN_ARGUMENT: Final = re.compile(r"(?<=://)[^\s/]*(?=@)|(?=[A-Za-z]*\d)[A-Za-z0-9]{20,}")
+_SECRET_ARGUMENT: Final = re.compile(
+    r"(?:^|_)(?:KEY|PASS|PASSWD|PWD|AUTH|AUTHORIZATION|CREDENTIALS?|COOKIES?|JWT|PAT)$|APIKEY|PASSPHRASE|WEBHOOK"
+)
+_IN_ARGUMENT: Final = re.compile(r"(?<=://)[^\s/]*(?=@)|(?=[A-Za-z]*\d)[A-Za-z0-9]{20,}|\w{8}(?:-\w{4}){3}-\w{12}")
 SECRET_LENGTH_MIN: Final = 8
 """A shorter value, such as `1` or `true`, is a switch."""
 
@@ -84,5 +86,5 @@ def is_secret_argument(text: str) -> bool:
 
 
 def redact_argument(text: str, environment: Mapping[str, str]) -> str:
-    """Do what `redact_all` does, and also replace the user in any URL, and long runs of letters and digits."""
+    """Do what `redact_all` does, and also replace the user in any URL, UUIDs, and long runs of letters and digits."""
     return _IN_ARGUMENT.sub(REDACTED, redact_all(text, environment))
