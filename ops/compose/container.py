@@ -302,7 +302,14 @@ def _deliver_region(logger: Logger) -> None:
 
 def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
-    from isles.ops.compose.env import ENV_FILE, dropped_text, given_variables, hide_file, unused_variables
+    from isles.ops.compose.env import (
+        ENV_FILE,
+        dropped_text,
+        emptied_regions,
+        given_variables,
+        hide_file,
+        unused_variables,
+    )
     from isles.ops.compose.flags import parse_flags
     from isles.ops.compose.forms import forms_of
     from isles.ops.compose.results import share_folder
@@ -328,10 +335,11 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
             inputs = [*inputs_of(variables), *flags.script_inputs]
             check_local(inputs, INPUT_DIR, is_thorough=True, is_built_in=task_kind(flags.config).is_built_in)
     shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
+    emptied = {region for region, count in counts.items() if count == "0"} | emptied_regions(PROJECT_DIR)
     for folder, share in shares.items():
         share.clone = clone if folder.name == "prepare" else None
         share.is_home = own_region is None
-        share.is_unused = counts.get(folder.name.removeprefix("relay-")) == "0"
+        share.is_unused = folder.name in {f"relay-{region}" for region in emptied}
         if own_region is not None:
             own_region.complete(folder, share)
         elif folder.name.startswith("worker-"):

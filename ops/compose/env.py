@@ -74,6 +74,12 @@ def dropped_text(project: Path) -> list[tuple[str, str]]:
     return [(name, warning) for warning, name in found.items()]
 
 
+def emptied_regions(project: Path) -> set[str]:
+    """Return the regions that `.env` sets to 0. After `--no-recreate`, a container's own variables are outdated."""
+    values = {one.key: one.value for one in _lines(project) if one.key}
+    return {name.lower() for name, value in values.items() if value == "0"}
+
+
 def hide_file(target: Path, link: Path) -> None:
     """Point `link` at a file in the input folder, or remove it if there is no such file.
 

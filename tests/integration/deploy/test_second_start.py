@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from isles.ops.compose.share import Share
 from support.compose import LocalProject
 
 pytestmark = pytest.mark.long
@@ -31,6 +32,13 @@ def test_a_second_clone_changes_nothing_until_it_claims_the_run(project, tmp_pat
     assert shares == {path: path.read_bytes() for path in shares}
     project.run("keys", project.services()["keys"], ["claim"]).finish()
     assert project.up("prepare", FLAGS="--seed 3") is None
+
+
+def test_a_region_is_emptied_although_the_check_has_kept_its_variables(project):
+    (project.folder / ".env").write_text("EU=0\nASIA=1\nEU=2\nASIA=0\n")
+    assert project.up("keys", ASIA="1") is None  # as after --no-recreate
+    shares = {name: Share.read(project.volume(f"keys-relay-{name}")) for name in ("us", "eu", "asia")}
+    assert [name for name, share in shares.items() if share.is_unused] == ["asia"]
 
 
 def test_the_relay_of_a_region_without_workers_joins_only_when_it_is_needed(project):
