@@ -36,8 +36,12 @@ def work_of(known: LearnerState, tokens: int, lease_seconds: float, now: float) 
     """Count one learner, which has this many unmerged tokens."""
     step_seconds = known.timing.step_seconds or known.step_seconds
     has_paused = known.stepless_seconds > max(PAUSE_SECONDS_MIN, OVERDUE_STEPS * step_seconds)
-    is_silent = now - known.heard_at > SILENT_LEASES * lease_seconds
-    return Work(1, tokens, not known.is_draining, known.is_waiting, has_paused, tokens * is_silent)
+    tokens_silent = tokens * is_silent(known, lease_seconds, now)
+    return Work(1, tokens, not known.is_draining, known.is_waiting, has_paused, tokens_silent)
+
+
+def is_silent(known: LearnerState, lease_seconds: float, now: float) -> bool:
+    return now - known.heard_at > SILENT_LEASES * lease_seconds
 
 
 def summed(*rows: Work) -> Work:

@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from isles.brokers.core.census import Census, Work, summed, work_of
+from isles.brokers.core.census import Census, Work, is_silent, summed, work_of
 from isles.brokers.core.data_leases import DataLeases
 from isles.brokers.core.learner_registry import Holder, LearnerRegistry
 from isles.brokers.core.learner_state import LearnerState
@@ -338,6 +338,10 @@ class Membership(LearnerRegistry):
         return frozenset(
             name for name, one in self._learners.items() if one.is_live and one.steps and not one.is_draining
         ).difference(self._unproductive)
+
+    def silent(self, now: float) -> set[str]:
+        """Return the training learners that may have died, although their leases last."""
+        return {name for name in self.training if is_silent(self._learners[name], self._lease_seconds, now)}
 
     def unpaced_step_seconds(self, heard_after: float) -> dict[str, float]:
         """Return the step times without waits of the training learners that were heard after this time."""

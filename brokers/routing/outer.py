@@ -146,7 +146,8 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     where = {"fragment": answer.fragment, "version": answer.version}
     if state.has_sites and message.fragment < state.record.sync.num_fragments:
         state.sites.record_commit(message.recipe)
-    excused = state.membership.unawaited | state.membership.blocked  # their absence is reported already
+    # Their absence is reported already.
+    excused = state.membership.unawaited | state.membership.blocked | state.membership.silent(state.now)
     if follows_fastest(state.record.sync, state.record.features):
         # These are meant to miss rounds. Their upload can take the other half of the window.
         excused |= state.membership.with_steps_over(message.recipe.grace_seconds / 2)
