@@ -301,7 +301,7 @@ class Alerts:
             remedy = "If you expect other learners, check the broker address that they use."
         problem = f"Learner {self._only} was the only contributor in the last {ALONE_CYCLES} cycles: {cause}."
         alert = Alert(problem, remedy)
-        begun = self._begin(name, self._only, alert, unix, learner=self._only, num_cycles=ALONE_CYCLES)
+        begun = self._update(name, self._only, alert, unix, learner=self._only, num_cycles=ALONE_CYCLES)
         return begun if others else [replace(entry, level="info") for entry in begun]  # one worker may be the plan
 
     # --------------------------------------------------------------------------------------------------- contributions

@@ -149,6 +149,14 @@ def test_the_address_is_blamed_only_if_no_other_learner_has_joined(case: AlertsH
     assert [known for known in ("broker address", "too few parts") if known in text] == [cause]
 
 
+def test_a_learner_that_was_lost_is_no_longer_said_to_train(case):
+    for _ in range(ALONE_CYCLES * SYNC.num_fragments):
+        case.commit("a", training=("a", "b"))
+    case.commit("a", training=("a",))
+    [alert] = [one for one in case.warnings.infos() if one.name == "learner.alone"]
+    assert "no other learner trains" in alert.text
+
+
 def test_learners_that_take_turns_are_not_alone(case: AlertsHarness) -> None:
     for number in range(100):
         case.commit(ALL_NAMES[number % 3])
