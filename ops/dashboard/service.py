@@ -18,6 +18,7 @@ from aiohttp import web
 from isles.ops.dashboard import DEFAULT_HOST, DEFAULT_PORT
 from isles.ops.dashboard.access import read_token
 from isles.ops.dashboard.server import make_app
+from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import Health, RunView
 from isles.proto.errors import UsageError
@@ -82,7 +83,8 @@ def _as_stopped(view: RunView) -> RunView:
     if view.health.verdict == "finished":
         return view
     health = Health("stopped", "`isles up` was told to stop the run. Start it again with the same folder to resume.")
-    return replace(view, health=health, is_live=False, revision=view.revision + 1)
+    rounds = None if view.status is None else rounds_view(view.status)  # without the workers' absence as its limit
+    return replace(view, health=health, rounds=rounds, is_live=False, revision=view.revision + 1)
 
 
 async def _serve(app: web.Application, listener: socket.socket, stop: threading.Event) -> None:

@@ -51,6 +51,7 @@ def test_metrics_silence_and_history_through_a_relay_and_a_broker_crash(small_ru
                     state = json.load(reply)
                 verdicts.append(state["health"]["verdict"])
         assert set(verdicts[1:]) == {"stopped"}
+        assert "missing workers" not in json.dumps(state["sync"])
         up.communicate(timeout=WAIT_SECONDS)
     with RunSource(small_run.run_dir) as source:
         after = source.first(WAIT_SECONDS)
