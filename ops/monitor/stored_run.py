@@ -35,13 +35,17 @@ NO_BROKER: Final = "0" * 16
 
 def read_stored_run(folder: Path, *, wants_newest: bool = False) -> RunView:
     """Read a run folder or store. Raises UsageError if it is neither, or StoreError if it is damaged."""
-    try:
-        return query_index(folder, lambda index: view_of_index(index, str(folder), wants_newest=wants_newest))
-    except (sqlite3.Error, DamagedEntryError, ValueError) as error:
-        raise StoreError(
-            f"Cannot read the index of {folder} ({type(error).__name__}). Run {advised('check')} on it, or "
-            "restore it from a backup; nothing in it was changed."
-        ) from error
+
+    def read(index: Index) -> RunView:
+        try:
+            return view_of_index(index, str(folder), wants_newest=wants_newest)
+        except (sqlite3.Error, DamagedEntryError, ValueError) as error:
+            raise StoreError(
+                f"Cannot read the index of {folder} ({type(error).__name__}). Run {advised('check')} on it, or "
+                "restore it from a backup; nothing in it was changed."
+            ) from error
+
+    return query_index(folder, read)
 
 
 def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> RunView:
