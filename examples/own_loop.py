@@ -27,7 +27,7 @@ def main(name: str, broker: str, tokens: int) -> float:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     sync, budget = SyncSettings(num_fragments=3), Budget(tokens=tokens)
 
-    folder = Path("checkpoints", name)
+    folder = Path(os.environ.get("ISLES_WORKER__CHECKPOINT_DIR", "checkpoints"), name)
     with Learner(
         model, optimizer, broker=broker, learner=name, sync=sync, budget=budget, checkpoint_dir=folder
     ) as learner:
