@@ -66,6 +66,11 @@ def rate(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
+def loss_text(value: float) -> str:
+    """Format a loss with three decimals, or with two significant digits if those would hide it."""
+    return f"{value:.2g}" if 0 < abs(value) < 0.01 else f"{value:.3f}"
+
+
 def metric_text(value: float | None) -> str:
     """Format a validation metric of any size. None stands for NaN or infinity."""
     if value is None:

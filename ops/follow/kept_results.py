@@ -12,6 +12,7 @@ from typing import Final
 
 from isles.ops.admin.best_model import KeptBest
 from isles.ops.follow.summary import Summary
+from isles.ops.format import loss_text
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 from isles.proto.run.record import RunRecord
@@ -61,8 +62,8 @@ def collect_best(models: Path, folder: RunFolder) -> None:
 def displaced_best_warnings(folder: RunFolder, run: str) -> list[str]:
     """Name the best models of this run that a new site has displaced."""
     return [
-        f"{path.relative_to(folder.path)} (loss {best.validation_loss:.3f}) was the best model until a further site "
-        "validated. It may suit the earlier sites better than models/best."
+        f"{path.relative_to(folder.path)} (loss {loss_text(best.validation_loss)}) was the best model until a "
+        "further site validated. It may suit the earlier sites better than models/best."
         for path, best in earlier_bests(folder.intermediate_models).items()
         if best.run == run
     ]

@@ -24,6 +24,7 @@ from isles.ops.follow.summary_text import change_text, loss_unit
 from isles.ops.format import (
     amount,
     counted,
+    loss_text,
     make_table,
     metric_text,
     percent,
@@ -335,9 +336,9 @@ def progress_line(view: ProgressView, now: float) -> str:
         return ", ".join([phase, *_problems(view, status)])
     parts = [percent(status.shown_progress), _done_text(view, status)]
     if view.train_loss is not None:
-        parts.append(f"training loss {view.train_loss:.3f}")
+        parts.append(f"training loss {loss_text(view.train_loss)}")
     if len(points := view.curve.points) > 1:
-        parts.append(f"validation loss {points[0].value:.3f} -> {view.curve.last:.3f}")
+        parts.append(f"validation loss {loss_text(points[0].value)} -> {loss_text(view.curve.last)}")
     parts += [f"{name} {text}" for name, text in _other_metrics(view)]
     if (left := view.seconds_left) is not None and not view.is_stale(now):
         parts.append(f"{seconds_text(left)} left")
@@ -518,7 +519,7 @@ def _metrics(view: ProgressView, status: Status) -> RenderableType:
         grid.add_row("speed", f"{rate(view.tokens_per_second)} {view.token_unit}/s")
     if view.run is not None and view.train_loss is not None:
         curve = sparkline([point.value for point in view.run.history.train_loss], SPARK_WIDTH)
-        grid.add_row("training loss", Text.assemble((f"{view.train_loss:.3f}  ", "bold"), (curve, "cyan")))
+        grid.add_row("training loss", Text.assemble((f"{loss_text(view.train_loss)}  ", "bold"), (curve, "cyan")))
     if view.curve.points:
         grid.add_row("validation loss", _validation_loss(view))
     for name, text in _other_metrics(view):
@@ -536,13 +537,13 @@ def _other_metrics(view: ProgressView) -> list[tuple[str, str]]:
 
 def _validation_loss(view: ProgressView) -> Text:
     points = view.curve.points
-    text = Text.assemble(f"{points[0].value:.3f}")
+    text = Text.assemble(loss_text(points[0].value))
     if len(points) == 1:
         when = f" at {amount(points[0].tokens)} {view.token_unit}" if points[0].tokens else " before training"
         text.append(when, style="dim")
     else:
         text.append(" → ", style="dim")
-        text.append(f"{view.curve.last:.3f}", style="bold green")
+        text.append(loss_text(view.curve.last), style="bold green")
         text.append(f"{loss_unit(view.task, view.curve.accuracy)}  ", style="dim")
         text.append(sparkline([point.value for point in points], SPARK_WIDTH), style="cyan")
     return text

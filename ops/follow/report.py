@@ -14,7 +14,7 @@ from isles.ops.follow.hints import Hints
 from isles.ops.follow.kept_results import better_than_last, earlier_results
 from isles.ops.follow.summary import Summary
 from isles.ops.follow.summary_text import render_summary
-from isles.ops.format import make_console
+from isles.ops.format import loss_text, make_console
 from isles.ops.monitor.logs import Line, LogReader
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
@@ -51,7 +51,7 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None, hi
     rows = list(steps.items())
     for earlier, then in earlier_results(folder, summary):
         loss = then.val_loss_last if then.site_loss is None else then.site_loss
-        note = "" if loss is None else f"  (validation loss {loss:.3f})"
+        note = "" if loss is None else f"  (validation loss {loss_text(loss)})"
         rows.append(("earlier result", f"{hints.shown(earlier.result)}{note}"))
     for what, command in rows:
         console.print(Text.assemble((f"  {what:16} ", "dim"), command), soft_wrap=True)

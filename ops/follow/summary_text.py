@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from isles.ops.follow.summary import RelayLink, Summary
-from isles.ops.format import amount, bytes_text, counted, metric_text, percent, seconds_text, sparkline
+from isles.ops.format import amount, bytes_text, counted, loss_text, metric_text, percent, seconds_text, sparkline
 from isles.ops.monitor.loss_curve import Metric
 from isles.ops.monitor.sync_text import describe_rounds, describe_shares
 from isles.ops.terminal.sites import render_sites
@@ -50,13 +50,13 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
     unit = "examples" if counts_examples or is_classifier else "tokens"
     if kept is not None:
         where = f"at {amount(kept.tokens)} {unit}" if kept.round else "before training"
-        best_loss = (f"{kept.validation_loss:.3f}", "bold")
+        best_loss = (loss_text(kept.validation_loss), "bold")
         grid.add_row("  best loss", Text.assemble(best_loss, f" {where}; that model was kept, and the last is worse"))
     _add_validation(grid, summary, unit)
     if kept is None and (best := summary.best) is not None and summary.early_stop is not None:
-        grid.add_row("  best loss", f"{best.loss:.3f} at {amount(best.tokens)} {unit}")
+        grid.add_row("  best loss", f"{loss_text(best.loss)} at {amount(best.tokens)} {unit}")
     if summary.train_loss_last is not None:
-        grid.add_row("  training loss", f"{summary.train_loss_last:.3f}")
+        grid.add_row("  training loss", loss_text(summary.train_loss_last))
     fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0
     grid.add_row(
         f"  {unit}",
@@ -84,10 +84,10 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
 
 def _add_validation(grid: Table, summary: Summary, unit: str) -> None:
     if summary.val_loss_last is not None:
-        first = "unknown" if summary.val_loss_first is None else f"{summary.val_loss_first:.3f}"
+        first = "unknown" if summary.val_loss_first is None else loss_text(summary.val_loss_first)
         loss = Text.assemble(
             f"{first} → ",
-            (f"{summary.val_loss_last:.3f}", "bold"),
+            (loss_text(summary.val_loss_last), "bold"),
             f"{loss_unit(summary.task, summary.val_accuracy_last)}{coverage_text(summary.val_examples_last)}  ",
         )
         loss.append(sparkline([loss.value for loss in summary.losses], SPARK_WIDTH), style="cyan")
@@ -99,7 +99,7 @@ def _add_validation(grid: Table, summary: Summary, unit: str) -> None:
             grid.add_row("", Text(text, style="yellow"))
     elif summary.losses:
         last = summary.losses[-1]
-        text = f"unknown for the final model; it was {last.value:.3f} at {amount(last.tokens)} tokens"
+        text = f"unknown for the final model; it was {loss_text(last.value)} at {amount(last.tokens)} tokens"
         grid.add_row("  validation loss", Text(text, style="yellow"))
     for name, metric in summary.val_metrics.items():
         when = "" if name in summary.final_metrics else f" at {amount(metric.tokens)} {unit}, not for the final model"

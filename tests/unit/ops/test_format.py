@@ -16,6 +16,7 @@ from isles.ops.format import (
     bytes_text,
     counted,
     fragments_text,
+    loss_text,
     percent,
     rate,
     seconds_text,
@@ -115,3 +116,7 @@ def test_broken_pipe_does_not_exit_the_process() -> None:
 def test_fragments_are_counted_without_the_one_of_buffers() -> None:
     assert fragments_text(1, has_buffers=False) == "1 fragment"
     assert fragments_text(4, has_buffers=True) == "4 fragments and buffers"
+
+
+def test_a_small_loss_keeps_two_digits():
+    assert [loss_text(one) for one in (1.7084, 0.0123, 0.000213, 0.0)] == ["1.708", "0.012", "0.00021", "0.000"]
