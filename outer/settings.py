@@ -52,7 +52,7 @@ class OuterSettings(BaseModel):
     region: Name = Field(default="local", description="Region name shown in status output.")
     require_learners: Annotated[int, Field(ge=0, le=LEARNERS_MAX), Flag()] = Field(
         default=0,
-        description="Pause merging while fewer than this many learners are live. 0 disables the check.",
+        description="Pause merging while fewer than this many workers are live. 0 disables the check.",
     )
     list_seconds: Positive = Field(
         default=2.0, description="Maximum interval between polls for a fragment's contributions, in seconds."
@@ -101,23 +101,23 @@ class OuterSettings(BaseModel):
     )
     max_consecutive_clips: Annotated[int, Field(ge=0, le=CONSECUTIVE_CLIPS_MAX)] = Field(
         default=DEFAULT_LIMITS.max_consecutive_clips,
-        description="Number of consecutive clips allowed per learner and fragment before the next oversized delta is "
+        description="Number of consecutive clips allowed per worker and fragment before the next oversized delta is "
         "rejected. 0 disables the limit.",
     )
     weight_factor: NotNegative | None = Field(
         default=None,
-        description="Cap a learner's weight and throughput at this multiple of the median. 0 disables the cap. "
-        f"If unset, it is {DEFAULT_LIMITS.weight_factor:g}, and a new run raises it for a learner with quicker steps.",
+        description="Cap a worker's weight and throughput at this multiple of the median. 0 disables the cap. "
+        f"If unset, it is {DEFAULT_LIMITS.weight_factor:g}, and a new run raises it for a worker with quicker steps.",
     )
     max_token_rate_ratio: NotNegative = Field(
         default=DEFAULT_LIMITS.max_token_rate_ratio,
-        description="Reject a contribution if the learner's reported token total implies more than this multiple of "
+        description="Reject a contribution if the worker's reported token total implies more than this multiple of "
         "the median throughput. 0 disables the check.",
     )
     max_negative_cosine: Share = Field(
         default=DEFAULT_LIMITS.max_negative_cosine,
         description="Reject a delta if its cosine to the sum of the others in its round is below minus this value. 1 "
-        "disables the check. Use 0.25 only if all learners sample the same data.",
+        "disables the check. Use 0.25 only if all workers sample the same data.",
     )
     scratch_dir: Annotated[str, Field(max_length=4096)] = Field(
         default="",

@@ -43,7 +43,7 @@ class RoutingSettings(BaseModel):
         default=1.0, description="Interval between a worker's PROGRESS heartbeats, in seconds."
     )
     learner_lease_seconds: Seconds = Field(
-        default=10.0, description="Silence after which a learner is no longer live, in seconds."
+        default=10.0, description="Silence after which a worker is no longer live, in seconds."
     )
     outer_lease_seconds: Seconds = Field(
         default=3.0, description="Time without a lease renewal after which an outer may be replaced, in seconds."
@@ -69,7 +69,7 @@ class RoutingSettings(BaseModel):
         "are shorter, without a lower validation loss. 0 turns that off. If unset, the run keeps its last value.",
     )
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
-        default=1024, description="Number of data shards for learners that do not state their data set's shard count."
+        default=1024, description="Number of data shards for workers that do not state their data set's shard count."
     )
     min_sites: Annotated[int, Field(ge=0, le=LEARNERS_MAX), Flag()] = Field(
         default=0,
@@ -143,7 +143,7 @@ class RoutingSettings(BaseModel):
     )
     learners_per_key_max: Annotated[int, Field(ge=1, le=LEARNERS_MAX)] = Field(
         default=1024,
-        description="Maximum number of learners per key name that are live, were seen within three hours, or have "
+        description="Maximum number of workers per key name that are live, were seen within three hours, or have "
         "pending work.",
     )
     uploads_per_key_max: Annotated[int, Field(ge=1, le=1 << 20)] = Field(
@@ -172,7 +172,7 @@ class RoutingSettings(BaseModel):
         "the previous one.",
     )
     offers_per_minute_max: Annotated[int, Field(ge=1, le=1 << 30)] = Field(
-        default=30_000, description="Maximum number of contribution offers per minute from one authenticated learner."
+        default=30_000, description="Maximum number of contribution offers per minute from one authenticated worker."
     )
     relay_limit_factor: Annotated[int, Field(ge=1, le=4096)] = Field(
         default=64,
@@ -180,10 +180,10 @@ class RoutingSettings(BaseModel):
         "region.",
     )
     quarantine_rejections: Annotated[int, Field(ge=0, le=1_000_000)] = Field(
-        default=3, description="Number of consecutive rejections that quarantine a learner. 0 disables quarantine."
+        default=3, description="Number of consecutive rejections that quarantine a worker. 0 disables quarantine."
     )
     quarantine_seconds: Annotated[float, Field(gt=0, le=31_536_000, allow_inf_nan=False)] = Field(
-        default=600.0, description="Duration of a learner's quarantine, in seconds."
+        default=600.0, description="Duration of a worker's quarantine, in seconds."
     )
     upload_idle_seconds: Seconds = Field(
         default=60.0, description="Idle time after which an upload is dropped, in seconds."

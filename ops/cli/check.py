@@ -21,11 +21,11 @@ EXIT_CHECK_FAILED: Final = 1
 TEXT: Final = """Check that a run lost no work.
 
 RUN is a run folder, store folder or index URL, running or stopped. Checks that versions are contiguous, epochs and
-learners never go back, every accepted contribution is merged once, rejected or pending, tokens and restarts add up, and
+workers never go back, every accepted contribution is merged once, rejected or pending, tokens and restarts add up, and
 the history replays bit for bit. An index URL is also compared with its bucket. A live run is checked at one instant,
 and checks that need its end are listed. Exits with 1 if a check fails.
 
-Learners log every applied version only with --log-level debug. For a store or broker, pass the logs with --log: `docker
+Workers log every applied version only with --log-level debug. For a store or broker, pass the logs with --log: `docker
 compose logs --no-log-prefix | docker compose exec -T broker isles check --log - --broker ADDRESS`.
 """
 

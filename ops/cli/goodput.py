@@ -45,7 +45,7 @@ GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
 TEXT: Final = """Estimate the fraction of time that a fleet trains while its chips fail.
 
 Compares three systems under the same failures: data parallel with restarts, elastic data parallel, and decoupled
-learners that are each an elastic group. The defaults match the table in the Decoupled DiLoCo paper: five fleets whose
+workers that are each an elastic group. The defaults match the table in the Decoupled DiLoCo paper: five fleets whose
 chips fail once a year.
 """
 
@@ -68,7 +68,7 @@ def _own_options() -> list[click.Parameter]:
         ),
         click.Option(
             ["--learners"], type=Counts("learners", LEARNERS_MAX), metavar="N,N",
-            help="Learner counts of the decoupled system.  [default: 2,4,8,16]",
+            help="Worker counts of the decoupled system.  [default: 2,4,8,16]",
         ),
         click.Option(["--system", "systems"], type=systems, multiple=True, help="Only this system. Repeatable."),
         click.Option(["--rounds", "has_rounds"], is_flag=True, help="Also show round size, rate and merge delay."),

@@ -77,7 +77,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "keys": _Entry("isles.ops.cli.keys", "Create, list, rotate and revoke authentication keys."),
     },
     "Operate": {
-        "status": _Entry("isles.ops.cli.status", "Show a snapshot of a run's health, progress and learners."),
+        "status": _Entry("isles.ops.cli.status", "Show a snapshot of a run's health, progress and workers."),
         "tail": _Entry("isles.ops.cli.tail", "Print the logs of a run, one readable line per event."),
         "dashboard": _Entry("isles.ops.cli.dashboard", "Serve a web page and Prometheus metrics for a run."),
         "doctor": _Entry("isles.ops.cli.doctor", "Diagnose the connection to a broker, or a GPU."),
@@ -87,7 +87,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "finish": _Entry("isles.ops.cli.finish", "End a run early on all of its machines, and save the model."),
         "rollback": _Entry("isles.ops.cli.rollback", "Take a run back to its weights from before a loss spike."),
         "store": _Entry("isles.ops.cli.store", "Back up, restore or move a run."),
-        "unquarantine": _Entry("isles.ops.cli.quarantine", "End the quarantine of a learner."),
+        "unquarantine": _Entry("isles.ops.cli.quarantine", "End the quarantine of a worker."),
     },
     "Verify and plan": {
         "check": _Entry("isles.ops.cli.check", "Check that a run lost no work."),

@@ -31,7 +31,7 @@ def build(name: str) -> click.Command:
     def unquarantine(learner: str, broker: str | None, key: Path | None, run_dir: Path | None, timeout: float) -> int:
         """Accept contributions from a quarantined LEARNER again.
 
-        The broker quarantines a learner for `broker.quarantine_seconds` after `broker.quarantine_rejections`
+        The broker quarantines a worker for `broker.quarantine_seconds` after `broker.quarantine_rejections`
         consecutive rejections. Fix the cause first: see the worker's last error or the log event `learner.quarantined`.
         """
         from isles.ops.admin.quarantine import end_quarantine

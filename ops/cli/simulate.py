@@ -31,7 +31,7 @@ LINE_SECONDS: Final = 10.0
 
 TEXT: Final = """Simulate runs with random faults and check that no work is lost.
 
-Each seed runs the real state machines, store and protocol of 8 learners in 3 regions, 2 outers and a broker on a
+Each seed runs the real state machines, store and protocol of 8 workers in 3 regions, 2 outers and a broker on a
 simulated network, disks and clocks. Faults include lost, duplicated, reordered and late messages, one- and two-way
 partitions, killed, frozen and replaced processes, and power loss during writes. Invariants are checked after every
 step. Finally all faults heal, and the run must resume and drain.

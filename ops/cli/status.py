@@ -47,7 +47,7 @@ def build(name: str) -> click.Command:
         is_json: bool,
         is_checking: bool,
     ) -> int:
-        """Show a snapshot of a run's health, progress and learners.
+        """Show a snapshot of a run's health, progress and workers.
 
         RUN is a run folder or store, running or finished. The default is runs/demo while `isles up` trains there.
         Also lists alerts, relays, fragments and metrics.

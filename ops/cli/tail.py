@@ -43,7 +43,7 @@ def build(name: str) -> click.Command:
         click.Option([f"--{noun}", f"{noun}s"], multiple=True, metavar="NAME", callback=_split, help=text)
         for noun, text in (
             ("region", "Show only these regions."),
-            ("learner", "Show only events from or about these learners."),
+            ("learner", "Show only events from or about these workers."),
             ("event", "Show only these events, unfolded."),
         )
     ]

@@ -39,7 +39,7 @@ class RunSettings(BaseModel):
         Annotated[float, Field(gt=0, le=1_000_000, allow_inf_nan=False)] | None, Flag(aliases=("--num-train-epochs",))
     ] = Field(default=None, description="budget in passes over the training set, instead of tokens")
     learners: Annotated[int, Field(ge=1, le=100_000)] = Field(
-        default=4, description="expected number of learners; used only to derive the sync interval of a short run"
+        default=4, description="expected number of workers; used only to derive the sync interval of a short run"
     )
 
     @model_validator(mode="after")

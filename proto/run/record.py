@@ -136,7 +136,7 @@ def _means_unset(name: str, value: Any) -> bool:
 
 
 class SyncSettings(BaseModel):
-    """Synchronisation settings shared by all learners of a run.
+    """Synchronisation settings shared by all workers of a run.
 
     A new run chooses its interval, codec, outer step and grace window, unless you set them or name a preset.
     Such a setting is saved and shown as `"auto"`, which as input is the same as leaving it out. Its attribute holds the
@@ -155,23 +155,23 @@ class SyncSettings(BaseModel):
     )
     interval_steps: Annotated[int, Field(ge=1, le=INTERVAL_STEPS_MAX)] = Field(
         default=48,
-        description="Inner steps between a learner's contributions to the same fragment (H). Automatic if unset.",
+        description="Inner steps between a worker's contributions to the same fragment (H). Automatic if unset.",
     )
     bandwidth_mbit: NotNegative | None = Field(
         default=None,
-        description="Cap on each learner's mean payload traffic, in Mbit/s per direction. Needs the automatic "
+        description="Cap on each worker's mean payload traffic, in Mbit/s per direction. Needs the automatic "
         "interval. 0 removes the cap.",
     )
     min_rounds: MinRounds | None = Field(
         default=None,
-        description="Rounds per fragment that a run with several learners should get. A learner waits if its steps "
+        description="Rounds per fragment that a run with several workers should get. A worker waits if its steps "
         "would leave fewer. 0 never waits. If unset, a new run gets 10, and up to 20 if they fit the slowest link "
-        "and take two minutes at most, unless its learners wait first for whitened rounds. Needs the automatic "
+        "and take two minutes at most, unless its workers wait first for whitened rounds. Needs the automatic "
         "interval, without a bandwidth cap.",
     )
     has_dynamic_interval: bool = Field(
         default=False,
-        description="Scale each learner's interval by its speed, so that all contribute equally often.",
+        description="Scale each worker's interval by its speed, so that all contribute equally often.",
     )
     num_fragments: Annotated[int, Field(ge=1, le=4096)] = Field(
         default=4,
@@ -180,13 +180,13 @@ class SyncSettings(BaseModel):
         "up to 268 million, and a budget in rounds always does.",
     )
     codec_up: CodecName = Field(
-        default="step1.5", description="Codec for the deltas that learners send. Automatic if unset."
+        default="step1.5", description="Codec for the deltas that workers send. Automatic if unset."
     )
     codec_down: CodecName = Field(
         default="step1.5", description="Codec for the updates that the outer publishes. Automatic if unset."
     )
     apply_rule: ApplyRule = Field(
-        default="rebase", description="Rule by which a learner applies a new global version to its local parameters."
+        default="rebase", description="Rule by which a worker applies a new global version to its local parameters."
     )
     blend_alpha: Share = Field(
         default=0.5, description="Fraction of the local parameters kept by the blend and hybrid apply rules."
@@ -197,7 +197,7 @@ class SyncSettings(BaseModel):
     )
     quorum: Annotated[int, Field(ge=1, le=QUORUM_MAX)] = Field(
         default=1,
-        description="Number of distinct learners that a round waits for (K), capped at the number of live learners.",
+        description="Number of distinct workers that a round waits for (K), capped at the number of live workers.",
     )
     overlap_steps: NotNegative = Field(
         default=4.0, description="Inner steps that a synchronisation may overlap with (tau)."
@@ -210,7 +210,7 @@ class SyncSettings(BaseModel):
         default=10.0, description="Maximum grace window, in seconds. Automatic if unset."
     )
     sync_requests: bool = Field(
-        default=True, description="Send sync requests: an open round prompts the remaining learners to contribute."
+        default=True, description="Send sync requests: an open round prompts the remaining workers to contribute."
     )
     merge_rule: MergeRule = Field(
         default="rda",
@@ -223,8 +223,8 @@ class SyncSettings(BaseModel):
     )
     bounded_influence: bool = Field(
         default=False,
-        description="For learners that are not fully trusted: limit each one's weight and norm per tensor to the "
-        "round's median, and wait for a majority. Merging pauses below three live learners.",
+        description="For workers that are not fully trusted: limit each one's weight and norm per tensor to the "
+        "round's median, and wait for a majority. Merging pauses below three live workers.",
     )
     outer_learning_rate: Positive = Field(
         default=0.7, description="Peak learning rate of the outer optimizer. Automatic if unset."
@@ -243,7 +243,7 @@ class SyncSettings(BaseModel):
     )
     step_scaling: bool | None = Field(
         default=None,
-        description="Multiply a low inner learning rate by the effective number of learners. If unset, it is on "
+        description="Multiply a low inner learning rate by the effective number of workers. If unset, it is on "
         "wherever the outer step is automatic. Turning it off leaves the rest automatic.",
     )
     has_fractional_steps: bool = Field(
@@ -256,7 +256,7 @@ class SyncSettings(BaseModel):
     is_deterministic: Annotated[bool, Flag("--deterministic")] = Field(
         default=False,
         description="Apply each version exactly overlap_steps after its contribution, blocking if necessary. For runs "
-        "with one learner.",
+        "with one worker.",
     )
 
     @model_validator(mode="wrap")

@@ -145,7 +145,7 @@ class WorkerSettings(_ClientSettings):
     invite: Path | None = Field(default=None, description="file from `isles invite`, with addresses, key and region")
     id: Annotated[str, Field(max_length=NAME_LENGTH_MAX)] = Field(
         default="",
-        description="learner ID, stable across restarts; if empty, assigned by the broker (with a key) or derived "
+        description="worker ID, stable across restarts; if empty, assigned by the broker (with a key) or derived "
         "from the host name",
     )
     region: Name = Field(default="local", description="region name, for status output and relays")
@@ -161,7 +161,7 @@ class WorkerSettings(_ClientSettings):
     )
     parallel: Annotated[Parallel, Trait.LOCKSTEP] = Field(
         default="none",
-        description="under torchrun, train one model on all ranks with DDP or FSDP2; none = one learner per process",
+        description="under torchrun, train one model on all ranks with DDP or FSDP2; none = one worker per process",
     )
     device_copies: Literal["async", "blocking"] = Field(
         default="async",
@@ -196,7 +196,7 @@ class WorkerSettings(_ClientSettings):
     )
     checkpoint_dir: Annotated[Path | None, Trait.LOCAL] = Field(
         default=Path("checkpoints"),
-        description="folder for checkpoints, with one subfolder per learner; without it a restarted worker cannot "
+        description="folder for checkpoints, with one subfolder per worker; without it a restarted worker cannot "
         "resume",
     )
     checkpoint_seconds: Positive | None = Field(
@@ -294,7 +294,7 @@ class EvaluatorSettings(_ClientSettings):
     )
     save_dir: Path = Field(default=Path("models"), description="folder for intermediate models and the best one")
     niceness: Annotated[int, Field(ge=0, le=19)] = Field(
-        default=5, description="nice increment, to yield CPU to learners on the same machine; 0 = none"
+        default=5, description="nice increment, to yield CPU to workers on the same machine; 0 = none"
     )
     join_timeout_seconds: Positive = Field(default=120.0, description="seconds to wait for the broker before giving up")
     record_timeout_seconds: NotNegative = Field(

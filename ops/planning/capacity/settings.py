@@ -64,12 +64,12 @@ class PlanSettings(BaseModel):
     )
     learning_rate: NotNegative = Field(default=0.0, description="Peak inner learning rate. 0 assumes a high one.")
     rate_limit: NotNegative = Field(default=0.0, description="The highest rate that step scaling gives the model.")
-    rates: Rates = Field(default=Rates(), description="CPU time of the outer and the learners.")
+    rates: Rates = Field(default=Rates(), description="CPU time of the outer and the workers.")
     dtype: Literal["fp32", "bf16"] = Field(
         default="fp32", description="Type in which the parameters are stored; fp32 with mixed precision."
     )
     sites: Annotated[int, Field(ge=1, le=SITES_MAX)] = Field(
-        default=8, description="Number of sites, each with one learner."
+        default=8, description="Number of sites, each with one worker."
     )
     step_seconds: Positive = Field(default=1.0, description="Time of one inner step, in seconds.")
     up_gbit: Positive = Field(default=2.0, description="Uplink capacity of each site, in Gbit/s.")
@@ -86,11 +86,11 @@ class PlanSettings(BaseModel):
     overlap_steps: NotNegative = Field(
         default=2.0, description="tau: inner steps that a synchronisation may overlap with training."
     )
-    codec_up: CodecName = Field(default="step1.5", description="Codec of the deltas that learners send.")
+    codec_up: CodecName = Field(default="step1.5", description="Codec of the deltas that workers send.")
     codec_down: CodecName = Field(default="step1.5", description="Codec of the updates that the outer publishes.")
     bits_up: _Bits = Field(default=0.0, description="Uplink bits per value. 0 uses the codec's measured value.")
     bits_down: _Bits = Field(default=0.0, description="Downlink bits per value. 0 uses the codec's measured value.")
-    apply_rule: ApplyRule = Field(default="rebase", description="How a learner applies a new version.")
+    apply_rule: ApplyRule = Field(default="rebase", description="How a worker applies a new version.")
     checkpoint_versions: _Count = Field(
         default=16,
         description="Number of versions between checkpoints of a fragment. Unless given, slow merges lower it.",

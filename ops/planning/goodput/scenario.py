@@ -46,7 +46,7 @@ class Scenario(BaseModel):
         default=1_200_000, description="Number of chips in the fleet."
     )
     learners: Annotated[int, Field(ge=1, le=LEARNERS_MAX)] = Field(
-        default=8, description="M: number of learners, which share the chips evenly."
+        default=8, description="M: number of workers, which share the chips evenly."
     )
     days: Annotated[float, Field(gt=0, le=DAYS_MAX, allow_inf_nan=False)] = Field(
         default=30.0, description="Simulated time, in days."
@@ -90,27 +90,27 @@ class Scenario(BaseModel):
         default=8, description="Number of sites of differing speed that data-parallel training keeps in lock step."
     )
     speed_spread: Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)] = Field(
-        default=0.0, description="Standard deviation of site and learner speeds, as a fraction of the mean."
+        default=0.0, description="Standard deviation of site and worker speeds, as a fraction of the mean."
     )
     step_jitter: Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)] = Field(
         default=0.0, description="Standard deviation of a site's step time, as a fraction of the mean."
     )
 
     learner_failure_days: _Days = Field(
-        default=0.0, description="Mean time between crashes of a learner, in days. 0 disables them."
+        default=0.0, description="Mean time between crashes of a worker, in days. 0 disables them."
     )
     learner_outage_seconds: Positive = Field(
-        default=300.0, description="Mean restart time of a crashed learner, in seconds."
+        default=300.0, description="Mean restart time of a crashed worker, in seconds."
     )
     checkpoint_seconds: Positive = Field(
-        default=600.0, description="Interval between a learner's checkpoints, in seconds."
+        default=600.0, description="Interval between a worker's checkpoints, in seconds."
     )
 
     step_seconds: Positive = Field(default=1.0, description="Time of one inner step, in seconds.")
     interval_steps: _Steps = Field(default=24, description="H: inner steps between two contributions to one fragment.")
     num_fragments: Annotated[int, Field(ge=1, le=4096)] = Field(default=24, description="P: number of fragments.")
     quorum: Annotated[int, Field(ge=1, le=QUORUM_MAX)] = Field(
-        default=1, description="K: number of learners that a round waits for, capped at the number of live learners."
+        default=1, description="K: number of workers that a round waits for, capped at the number of live workers."
     )
     overlap_steps: NotNegative = Field(
         default=2.0, description="tau: inner steps that a synchronisation may take, which the grace window fills."
@@ -119,18 +119,18 @@ class Scenario(BaseModel):
     grace_min_seconds: NotNegative = Field(default=0.0, description="Shortest grace window, in seconds.")
     grace_max_seconds: NotNegative = Field(default=10.0, description="Longest grace window, in seconds.")
     sync_requests: bool = Field(
-        default=True, description="Whether an open round sends sync requests to learners that have not contributed."
+        default=True, description="Whether an open round sends sync requests to workers that have not contributed."
     )
     message_seconds: NotNegative = Field(
-        default=0.05, description="One-way latency between a learner and the broker, in seconds."
+        default=0.05, description="One-way latency between a worker and the broker, in seconds."
     )
     transfer_seconds: NotNegative = Field(
         default=0.3,
-        description="Transfer time of a contribution or version between a learner and the broker, in seconds.",
+        description="Transfer time of a contribution or version between a worker and the broker, in seconds.",
     )
     sync_seconds: NotNegative = Field(default=0.3, description="Time of a merge and its commit, in seconds.")
     learner_lease_seconds: Positive = Field(
-        default=10.0, description="Time after which rounds stop waiting for a paused learner, in seconds."
+        default=10.0, description="Time after which rounds stop waiting for a paused worker, in seconds."
     )
 
     broker_failure_days: _Days = Field(
