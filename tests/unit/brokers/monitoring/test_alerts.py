@@ -263,6 +263,21 @@ def test_an_alert_is_shown_in_the_status_and_logged_once(
     assert broker.events().count("round.alone") == 1
 
 
+def test_a_killed_worker_is_not_taken_for_a_slow_one(broker, worker, outer, offered, merge, monkeypatch):
+    monkeypatch.setattr("isles.brokers.monitoring.alerts.SINGLE_CYCLES", 0)
+    killed = broker.client("worker", "eu-1", "e1" * 8)
+    killed.join()
+    killed.ask(Progress(steps=1, tokens=1))
+    for steps in range(1, 4):
+        broker.advance(1.0)
+        outer.ask(Lease(fragments=(0, 1)))
+        worker.ask(Progress(steps=steps, tokens=steps))
+    merge(outer, [offered(0)])
+    assert "round.committed" in broker.events()
+    assert all(one.is_live for one in status_of(worker).learners)
+    assert not status_of(worker).warnings
+
+
 @pytest.mark.parametrize(("step_seconds", "expected"), [(0.2, ["round.alone"]), (2.0, [])], ids=["similar", "slow"])
 class TestRoundsThatFollowTheFastest:
     @pytest.fixture
