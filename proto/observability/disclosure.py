@@ -48,8 +48,8 @@ def disclosed(text: str, error: str = "", *, is_private: bool, environment: Mapp
 
     The secrets among the variables in `environment` are redacted.
     """
-    if text in FIXED_TEXTS:
-        return text
+    if (said := text.rpartition("Error: ")[2]) in FIXED_TEXTS:  # a script's traceback puts the class first
+        return said
     if text and not is_private:
         if error not in text and not hasattr(errors, error):  # the text of a KeyError means nothing by itself
             text = f"{error}: {text}"

@@ -103,6 +103,7 @@ def test_a_printed_error_gives_only_a_built_in_class(last, error):
 @pytest.mark.parametrize("text", sorted(FIXED_TEXTS))
 def test_a_fixed_text_passes_only_unchanged(text):
     assert disclosed(text, is_private=True, environment={}) == text
+    assert disclosed(f"{MARKER}.ConfigError: {text}", is_private=True, environment={}) == text
     assert disclosed(text + MARKER, is_private=True, environment={}) == WITHHELD
 
 
