@@ -79,6 +79,8 @@ def rank_launcher(command: Sequence[str]) -> str:
 
 def check_reach(requested: Config, other_flags: Sequence[str], passed_keys: Sequence[str]) -> None:
     """Raise ConfigError for `other_flags`, or a setting that a script would ignore and that is not in `passed_keys`."""
+    if private := requested.stated.get("task.private_data"):  # which must not simply be left out
+        raise ConfigError(f"{private.source} does not reach a script. Pass `private_data=True` to `Learner` instead.")
     unused = list(other_flags)
     for key, override in requested.stated.items():
         is_built_in = key.partition(".")[0] in BUILT_IN_SECTIONS and key not in (*RUN_KEYS, *passed_keys)

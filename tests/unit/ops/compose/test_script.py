@@ -8,6 +8,7 @@ from isles.ops.compose import mirror as mirror_module
 from isles.ops.compose import script
 from isles.ops.compose.flags import parse_flags
 from isles.ops.compose.mirror import mirror
+from isles.proto.errors import ConfigError
 
 
 def test_only_the_workers_see_the_arguments_and_the_gpu_file_is_no_conflict(monkeypatch, tmp_path):
@@ -18,6 +19,11 @@ def test_only_the_workers_see_the_arguments_and_the_gpu_file_is_no_conflict(monk
     assert [name for name, share in shares.items() if "secret" in share.model_dump_json()] == ["worker-us"]
     assert shares["worker-us"].script.command == ["python", "train.py", "--token", "a secret", "--", "x"]
     assert [path for _, path in shares["prepare"].inputs] == ["train.py", "r.txt"]
+
+
+def test_a_script_is_told_how_to_keep_its_data_private():
+    with pytest.raises(ConfigError, match=r"--private-data does not reach a script\. Pass `private_data=True`"):
+        parse_flags("--private-data -- python train.py", {"us": 1})
 
 
 @pytest.mark.parametrize(("rank", "gpu"), [(0, "4"), (1, "6"), (2, "4")])
