@@ -10,7 +10,7 @@ from isles.proto.errors import ConfigError
 from isles.proto.run.record import RunRecord, Scalar
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.settings import TaskSettings
-from isles.workers.trainer.tasks.sharing import CUSTOM_OWN, LOCAL, WINDOW, adopt, adopt_custom
+from isles.workers.trainer.tasks.sharing import CUSTOM_OWN, LOCAL, SITES_FIT_CONTEXT, WINDOW, adopt, adopt_custom
 from isles.workers.trainer.training.run_task import make_task, own_task_settings, task_kind, task_name
 
 
@@ -45,7 +45,7 @@ def task_settings(record: RunRecord, own: Mapping[str, Scalar]) -> dict[str, Sca
         found = {name: value for name, value in recorded.items() if name not in LOCAL} | adopt(recorded, own)
         if "data" in own:  # which may name only a part of a mixture
             found["data_revision"] = own.get("data_revision")
-        if WINDOW in recorded:  # a given context would also be that of packed text
+        if WINDOW in recorded or SITES_FIT_CONTEXT in recorded:  # a given context sets the window, and accepts cuts
             del found["context"]
         if not kind.needs_model:
             found.pop("model_version", None)

@@ -69,8 +69,8 @@ def load_fitted(load: Callable[[Context], PreparedData], context: Context) -> Pr
         if (count := rows.count_above(tokens)) > CUT_SHARE_MAX * (total := rows.count_above(-1)):
             raise UsageError(
                 f"{count:,} of {total:,} rows read from {rows.source} exceed {tokens:,} tokens, the longest context "
-                f"that isles may choose here. Shorten them, pass --context {tokens} to cut off their ends, or pass a "
-                "higher one if the model takes it."
+                f"that isles may choose here. Shorten them, pass --context {tokens} to cut off their ends, or start "
+                "a run with a higher one if the model takes it."
             )
     if isinstance(data, NoExamplesError):
         raise data

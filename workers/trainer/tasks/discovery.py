@@ -25,7 +25,6 @@ from isles.workers.trainer.tasks.base import (
     is_task_name,
 )
 from isles.workers.trainer.tasks.hf_versions import check_hf_versions
-from isles.workers.trainer.tasks.settings import parse_settings
 
 
 def check_task(name: str) -> None:
@@ -127,7 +126,7 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> BaseTa
     if name == BUILT_IN:
         from isles.workers.trainer.tasks.gpt import make_gpt_task
 
-        return make_gpt_task(parse_settings(settings or {}))
+        return make_gpt_task(settings or {})
     if name == PRETRAINED:
         check_hf_versions()
         from isles.workers.trainer.tasks.pretrained import make_pretrained_task

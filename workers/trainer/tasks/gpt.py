@@ -20,8 +20,8 @@ from isles.workers.trainer.data.corpus import Corpus, load_corpus
 from isles.workers.trainer.models.gpt import GPT, VOCABULARY, GPTConfig
 from isles.workers.trainer.tasks.configured import Batch, MicroBatchTask, TextTask, content_digest
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, row_ranges
-from isles.workers.trainer.tasks.settings import TaskSettings
-from isles.workers.trainer.tasks.sharing import MODEL_ONLY, recorded
+from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
+from isles.workers.trainer.tasks.sharing import MODEL_ONLY, SITES_FIT_CONTEXT, recorded
 
 if TYPE_CHECKING:
     from isles.workers.trainer.data.dataset import PreparedData
@@ -32,15 +32,16 @@ MUON_RATE: Final = 8e-3
 """Default peak learning rate with Muon, which is stable at higher rates than AdamW."""
 
 
-def make_gpt_task(settings: TaskSettings) -> GPTTask | GPTDataTask:
+def make_gpt_task(values: Mapping[str, Scalar]) -> GPTTask | GPTDataTask:
     """Choose the task for `data` or for `corpus`. Raises ConfigError for settings that it would ignore."""
+    settings = parse_settings({name: value for name, value in values.items() if name != SITES_FIT_CONTEXT})
     settings.refuse(MODEL_ONLY, "needs --model.")
     settings.refuse(frozenset({"model"}), "cannot be used in a run of the built-in GPT. Leave out --model.")
     if settings.optimizer == "muon" and "learning_rate" not in settings.model_fields_set:
         settings = settings.model_copy(update={"learning_rate": MUON_RATE})
     if settings.data:
         settings.refuse(frozenset({"corpus"}), "and --data both name the training data. Pass only --data.")
-        return GPTDataTask(settings)
+        return GPTDataTask(settings, accepts_cut="context" in values and SITES_FIT_CONTEXT not in values)
     return GPTTask(settings)
 
 
@@ -63,11 +64,11 @@ class _GPTModel(MicroBatchTask):
 class GPTDataTask(_GPTModel, TextTask):
     """A byte-level GPT on the examples of `--data`."""
 
-    def __init__(self, settings: TaskSettings) -> None:
+    def __init__(self, settings: TaskSettings, *, accepts_cut: bool) -> None:
         super().__init__(settings)
-        tokens, is_given = settings.context, "context" in settings.model_fields_set
+        tokens = settings.context
         limit = tokens if settings.private_data else CONTEXT_MAX  # the rows of one site must not shape the model
-        self.data_context = Context.of(tokens) if is_given else Context.default(settings, tokens, limit)
+        self.data_context = Context.of(tokens) if accepts_cut else Context.default(settings, tokens, limit)
 
     def _load_data(self) -> PreparedData:
         from isles.workers.trainer.data.dataset import load_text
@@ -80,7 +81,8 @@ class GPTDataTask(_GPTModel, TextTask):
 
     @property
     def shared_settings(self) -> dict[str, Scalar]:
-        return super().shared_settings | {"context": self.config.context}
+        settings = super().shared_settings | {"context": self.config.context}
+        return settings | {SITES_FIT_CONTEXT: True} if self.private_data and self.data_context.is_fitted else settings
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         model = _checked(model)

@@ -137,6 +137,18 @@ def test_private_rows_that_exceed_the_built_in_gpt_need_a_context(rows):
     assert lengths_of(start(data=rows([20, 200]), private_data=True, context=256)[0]) == [20, 200]
 
 
+def test_a_later_site_of_the_built_in_gpt_is_refused_unless_the_cut_is_given_or_stored(rows):
+    first, own = {"data": rows([20, 30]), "private_data": True}, {"data": rows([20, 200], "site.jsonl")}
+    _, record = start(**first)
+    with pytest.raises(UsageError, match="--context 64 "):
+        lengths_of(make_task(record, "gpt", own))
+    assert lengths_of(make_task(record, "gpt", own | {"context": 64})) == [20, 65]
+    assert shared_task_settings(make_task(record, "gpt", first)) == record.task_settings
+    assert "task.context" not in task_settings(record, {})  # a rescue's command would accept the cut
+    for accepted in ({"context": 64}, {"data_version": 10}):
+        assert lengths_of(make_task(start(**first, **accepted)[1], "gpt", own)) == [20, 65]
+
+
 def test_a_classifier_reads_long_texts_whole(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     base, path = save_classifier(tmp_path / "base", max_position_embeddings=898), tmp_path / "a.csv"
