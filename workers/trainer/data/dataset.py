@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import sys
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -90,24 +90,28 @@ def load_text(
     builder_class = seq2seq.Seq2SeqBuilder if is_seq2seq else text.TextBuilder
     weights, each = settings.weights(), settings.per_source()
 
-    def builder(source: DataSettings, eval_files: Sequence[Path] = ()) -> Callable[[Notes], text.TextBuilder]:
+    def builder(source: DataSettings, others: dict[Path, DataSettings]) -> Callable[[Notes], text.TextBuilder]:
         arguments = (source, tokenizer, template, context, vocab_size, truncate)
-        return partial(builder_class, *arguments, file_settings=dict.fromkeys(eval_files, each[0]))
+        return partial(builder_class, *arguments, file_settings=others)
 
     if settings.streaming:
         from isles.workers.trainer.data.streaming.dataset import open_streams
 
-        return open_streams(settings, builder(each[0]), 2 * tokens if is_seq2seq else tokens, is_fitted=is_fitted)
+        return open_streams(settings, builder(each[0], {}), 2 * tokens if is_seq2seq else tokens, is_fitted=is_fitted)
     notes = [Notes() for _ in each]
     found = [find_sources(one, own, images=False) for one, own in zip(each, notes, strict=True)]
     check_disjoint_files(settings, found)
+    supplied = {path: source for source, files in zip(each, found, strict=True) for path in files.validation}
     entries = []
     for source, files, own_notes in zip(each, found, notes, strict=True):
         if settings.eval_data and source.reading() != each[0].reading():
-            own_key, make_builder = [*key, each[0].reading()], builder(source, files.validation)
+            own_key, others = [*key, each[0].reading()], dict.fromkeys(files.validation, each[0])
+        elif len(supplied) > len(files.validation) and settings.data_rules.excludes_validation_rows:
+            own_key, others = [*key, fingerprint(supplied), [one.reading() for one in each]], supplied
         else:
-            own_key, make_builder = key, builder(source)
-        entries.append(_prepare(source, files, own_notes, own_key, make_builder))
+            own_key, others = key, {}
+        files.excluded = [*others]
+        entries.append(_prepare(source, files, own_notes, own_key, builder(source, others)))
     splits = split_stored([entry.stored for entry in entries], settings.data_version)
     pairs = zip(entries, splits, strict=True)
     parts = [_open(*pair, text.decode_example, tokenizer, counts_examples=False) for pair in pairs]
@@ -347,8 +351,9 @@ def _build(
     builder = make_builder(notes)
     if isinstance(builder, text.TextBuilder) and not sources.pinned:  # Hub datasets get the hint before their download
         suggest_streaming_files(settings.data, sources.train)
-    if isinstance(builder, text.TextBuilder) and sources.validation and settings.data_rules.excludes_validation_rows:
-        builder.exclude(sources.validation)  # documents cannot be taken out once they are packed
+    excluded = sources.excluded or sources.validation
+    if isinstance(builder, text.TextBuilder) and excluded and settings.data_rules.excludes_validation_rows:
+        builder.exclude(excluded)  # documents cannot be taken out once they are packed
     splits = {"train": sources.train} | ({"validation": sources.validation} if sources.validation else {})
     with closing(write_splits(folder, splits, builder)) as results:
         for split, (count, digest) in zip(splits, results, strict=True):

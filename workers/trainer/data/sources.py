@@ -46,6 +46,8 @@ class Sources:
     train: list[Path] = field(default_factory=list)
     validation: list[Path] = field(default_factory=list)
     pinned: dict[str, str] = field(default_factory=dict)
+    excluded: list[Path] = field(default_factory=list)
+    """In a mixture: the validation files of all sources."""
 
 
 @dataclass(frozen=True)

@@ -160,7 +160,10 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
     records = [read(source, are_documents=False) for source in sources]
     open_sources = [number for number, source in enumerate(sources) if not source.has_validation]
     _hold_out([(records[n][0], sources[n].classes) for n in open_sources], rules)
+    held_out = [records[n][0] for n in open_sources if not sources[n].window]
     for train, *supplied in records if rules.excludes_validation_rows else ():
+        for items in held_out if supplied else ():
+            train.validated[np.isin(train.row_keys, items.row_keys[items.validated > 0])] = 1
         for items in supplied:
             train.validated[np.isin(train.keys, items.keys) | np.isin(train.row_keys, items.row_keys)] = 1
     shares = _repeated_shares(records, by_size=False)

@@ -26,6 +26,7 @@ from isles.workers.trainer.data.formats.readers import reading
 from isles.workers.trainer.data.formats.table import read_records
 from isles.workers.trainer.data.lookahead import Position, Step, encode_ahead
 from isles.workers.trainer.data.notes import TALLIED, DeferredNotes, Notes, RecordError
+from isles.workers.trainer.data.passages import Passages
 from isles.workers.trainer.data.prepared import shared_prompt
 from isles.workers.trainer.data.records.content import Details, Tokens, content_key, content_prefixes
 from isles.workers.trainer.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
@@ -101,6 +102,7 @@ class TextBuilder:
         self._starts: list[tuple[int, int]] = []  # of the documents among the pending tokens, with their keys
         self._has_keys = settings.data_rules.splits_by_content and not settings.streaming
         self._validation_keys: set[int] = set()
+        self._passages = Passages()
         self._collects_keys = False
         self._key = 0  # of the running step
         self._prefixes: Sequence[int] = ()
@@ -159,7 +161,7 @@ class TextBuilder:
         yield from self._last_windows()
 
     @contextmanager
-    def _excluding(self) -> Iterator[None]:
+    def excluding(self) -> Iterator[None]:
         """Skip, in later training data, the rows and documents that are read in this context."""
         self._has_keys = self._collects_keys = True
         yield
@@ -167,12 +169,12 @@ class TextBuilder:
 
     def exclude(self, files: list[Path]) -> None:
         """Skip the rows and documents of these files in the training split. They are read, but not tokenised."""
-        with self._excluding(), ReadProgress("Reading validation data", files) as progress:
+        with self.excluding(), ReadProgress("Reading validation data", files) as progress:
             deque(self._plan_files(files, progress, Position()), maxlen=0)
 
     def exclude_records(self, records: Iterable[tuple[str, Any]]) -> None:
         """Do the same for (place, record) pairs of the source that was converted last."""
-        with self._excluding():
+        with self.excluding():
             for place, record in records:
                 with suppress(UsageError):  # a copy of a malformed record is skipped anyway
                     deque(self._plan_record(record, place), maxlen=0)
@@ -296,9 +298,26 @@ class TextBuilder:
             return False
         return self._is_training_split and key in self._validation_keys
 
+    def _without_passages(self, blocks: Iterable[str], place: str) -> Iterator[str]:
+        """Yield a text file without the validation files that it contains."""
+        if self._collects_keys:
+            yield from self._passages.add(blocks)
+            return
+        cuts: list[str] = []
+        is_blank = True
+        for block in self._passages.cut_from(blocks, partial(cuts.append, place)):
+            is_blank = is_blank and not block.strip()
+            yield block
+        if cuts and is_blank:
+            raise RecordError(ALSO_VALIDATED)
+        for cut in cuts:
+            self._early_notes.skip("passage", ALSO_VALIDATED, cut)
+
     def _plan_content(self, layout: str, content: Content, noun: str, place: str) -> Iterator[Step]:
         if isinstance(content, Document):
-            for index, (piece, is_last) in enumerate(self._encoder.pieces(content.blocks)):
+            is_searched = noun == "file" and self._is_training_split and not self._settings.streaming
+            blocks = self._without_passages(content.blocks, place) if is_searched else content.blocks
+            for index, (piece, is_last) in enumerate(self._encoder.pieces(blocks)):
                 text = self._encoder.with_eos(piece) if is_last else piece
                 key = row_key(piece) if self._has_keys else 0
                 if not self._is_excluded(key):

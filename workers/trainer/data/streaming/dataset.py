@@ -172,8 +172,8 @@ def _list_files(settings: DataSettings, notes: Notes) -> tuple[list[Listing], Li
     """List each source of `--data`, and `--eval-data`, whose files are left out of the sources."""
     listings = [list_source(one, "data", notes) for one in settings.per_source()]
     evaluation = list_source(settings, "eval_data", notes) if settings.eval_data else None
+    excludes = settings.data_rules.excludes_validation_rows
     if evaluation is not None:
-        excludes = settings.data_rules.excludes_validation_rows
         listings = [_without(listing, evaluation, notes, with_copies=excludes) for listing in listings]
     elif len(listings) > 1:
         check_disjoint(
@@ -181,6 +181,9 @@ def _list_files(settings: DataSettings, notes: Notes) -> tuple[list[Listing], Li
             [_by_identity(one, one.train) for one in listings],
             [_by_identity(one, one.validation) for one in listings],
         )
+    for listing in listings if excludes else ():
+        for other in [evaluation] if evaluation else listings:
+            listing.refuse_excerpts(other)
     return listings, evaluation
 
 

@@ -10,6 +10,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
@@ -21,6 +22,7 @@ from isles.workers.trainer.data.formats.detection import is_compressed
 from isles.workers.trainer.data.formats.table import format_of
 from isles.workers.trainer.data.hub import HubDataset
 from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.passages import PASSAGE_CHARS_MIN
 from isles.workers.trainer.data.records.values import common_prefix
 from isles.workers.trainer.data.settings import DataSettings, is_url
 from isles.workers.trainer.data.sources import NoFilesError, choose_splits, local_text_splits, text_splits_by_name
@@ -33,6 +35,8 @@ WEB_FILES_MAX: Final = 100_000
 LOOKUP_THREADS: Final = 16
 COMPARED_FILES: Final = 4
 """Pairs of files that are compared to find a copy of the validation data. Each takes four requests."""
+EXCERPT_BYTES: Final = 1 << 16
+"""Compared at both ends of a validation text, to find it in a training file. More than a licence has."""
 PROBED_FILES: Final = 256
 PROBE_BYTES: Final = 4096
 """Copies of a local file share no version, so the digest covers this much of both ends of `PROBED_FILES` files."""
@@ -72,6 +76,26 @@ class Listing:
         pairs = [(file, other) for file in self.train for other in by_size.get(file.size, [])[:COMPARED_FILES]]
         pairs.sort(key=_unlikeness)  # token files often have equal sizes
         return [file for file, other in pairs[:COMPARED_FILES] if self.probe(file) == evaluation.probe(other)]
+
+    def refuse_excerpts(self, other: Listing) -> None:
+        """Raise UsageError if one of the first or last text files begins or ends with a validation file of `other`."""
+        train, validation = (
+            [file for file in files if format_of(Path(file.name)).holds == "text" and file.size >= PASSAGE_CHARS_MIN]
+            for files in (self.train, other.validation)
+        )
+        half = COMPARED_FILES // 2
+        for file, part in product(sorted({*train[:half], *train[-half:]}), validation[:COMPARED_FILES]):
+            size = min(part.size, EXCERPT_BYTES)
+            for start in (0, file.size - part.size) if part.size < file.size else ():
+                if all(
+                    self.store.read(file, start + at, start + at + size) == other.store.read(part, at, at + size)
+                    for at in (0, part.size - size)
+                ):
+                    raise UsageError(
+                        f"{self.store.place(file)} contains the validation text {other.store.place(part)}, and a "
+                        "stream cannot leave that out. Remove it from the training file, pass other --eval-data, or "
+                        "drop --streaming."
+                    )
 
     def probe(self, file: File) -> str:
         """Return a digest of both ends of a file."""

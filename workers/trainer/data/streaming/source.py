@@ -14,7 +14,7 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from itertools import groupby
 from pathlib import Path
 from threading import RLock
@@ -195,20 +195,21 @@ class StreamedSource:
             method(*arguments)
         self._reader.note_unused_columns(notes)
         self._classes = class_records([record for part in taken for record in part.classes])
-        examples = [self._converter.examples(part.records, self._classes, self._refuse) for part in taken]
+        with self._converter.builder.excluding() if self._is_excluded else nullcontext():
+            examples = [self._converter.examples(part.records, self._classes, self._refuse) for part in taken]
         if self._is_excluded:
-            self._exclude(taken)
+            self._exclude()
         if not self._rules.samples_streams_by_size:
             return [example for part in examples for example in part]
         return balanced(examples, [part.records for part in taken], list(self._picks.values()))
 
-    def _exclude(self, taken: Sequence[_Taken]) -> None:
+    def _exclude(self) -> None:
         def rows(index: int) -> Pairs:
             records = self._records(index, Notes(), lambda _: None, lambda *_: None, REQUEST_BYTES)
             return [pair for pair in records if not isinstance(pair[1], Document | Tokens)]
 
         indices = range(len(self.parts) if self.parts.num_bytes <= EXCLUDED_BYTES_MAX else 0)
-        for records in (*(part.records for part in taken), *concurrently(rows, indices, self._reader.store.label)):
+        for records in concurrently(rows, indices, self._reader.store.label):
             self._converter.builder.exclude_records(records)
 
     @property

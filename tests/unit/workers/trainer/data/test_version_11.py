@@ -110,11 +110,11 @@ LAYOUTS = {
 
 
 def trained_numbers(data):
-    if data.mixture is None:
+    if not hasattr(data.mixture, "sources"):
         text = "".join(text_of(data.train))
     else:
-        [source] = data.mixture.sources
-        blocks = (block for shard in range(source.num_shards) for block in source.blocks(shard, 0, 1))
+        shards = ((source, shard) for source in data.mixture.sources for shard in range(source.num_shards))
+        blocks = (block for source, shard in shards for block in source.blocks(shard, 0, 1))
         text = b"".join(example[::4] for block in blocks for example in block.examples)
         text = bytes(byte if byte < 128 else 255 - byte for byte in text).decode()  # prompts are stored inverted
     return [number for number in range(60) if f"<{number}>" in text]
@@ -161,3 +161,60 @@ def test_validating_on_all_rows_is_refused_except_in_a_stored_run(write, load, o
     with pytest.raises(UsageError, match=error):
         load("a.jsonl", eval_data=other)
     assert len(load("a.jsonl", eval_data=other, data_version=10).train) == 5
+
+
+def lines(numbers):
+    return "".join(f"This is line <{number}> of a book.\n" for number in numbers)
+
+
+@pytest.mark.parametrize("parts", [[range(9)], [range(50, 60)], [range(20, 35)], [range(5, 15), range(10, 30)]])
+@pytest.mark.parametrize("is_large", [False, True])
+def test_validation_text_is_cut_out_of_a_text_file(write, load, monkeypatch, parts, is_large):
+    if is_large:
+        monkeypatch.setattr("isles.workers.trainer.data.formats.readers.BLOCK_SIZE", 37)
+        monkeypatch.setattr("isles.workers.trainer.data.passages.COMPARED_CHARS", 120)
+    for name, part in enumerate(parts):
+        write(f"v/{name}.txt", lines(part))
+    data = load(write("a.txt", lines(range(60))), eval_data="v")
+    rest = [number for number in range(60) if not any(number in part for part in parts)]
+    assert "".join(text_of(data.train)).split() == lines(rest).split()
+    assert "(also in the validation data): a.txt" in data.warnings[0]
+    assert trained_numbers(load("a.txt", eval_data="v", data_version=10)) == list(range(60))
+
+
+@pytest.mark.parametrize("streaming", [False, True])
+def test_texts_that_share_only_a_licence_are_no_copies(write, load, streaming):
+    licence = lines(range(100, 300))
+    train, other = (licence + lines(part) + licence for part in (range(60), range(70, 80)))
+    data = load(write("a.txt", train), eval_data=write("b.txt", other), streaming=streaming)
+    assert trained_numbers(data) == list(range(60))
+    assert "passage" not in " ".join(data.warnings)
+
+
+@pytest.mark.parametrize("part", [range(9), range(50, 60)])
+def test_a_stream_is_refused_if_it_begins_or_ends_with_the_validation_text(write, load, part):
+    files = {"data": write("a.txt", lines(range(60))), "eval_data": write("b.txt", lines(part))}
+    with pytest.raises(UsageError, match=r"a\.txt .*b\.txt.* --streaming"):
+        load(**files, streaming=True)
+    assert trained_numbers(load(**files, streaming=True, data_version=10)) == list(range(60))
+
+
+@pytest.mark.parametrize("streaming", [False, True])
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("sources", ["d\ne", "e\nd"])
+def test_no_source_trains_on_the_validation_split_of_another(write, load, layout, sources, streaming):
+    for name, numbers in {"d/train": range(20), "e/train": range(20, 60), "e/validation": range(15, 25)}.items():
+        write(f"{name}.jsonl", list(map(LAYOUTS[layout], numbers)))
+    assert set(trained_numbers(load(sources, streaming=streaming))).isdisjoint(range(15, 25))
+    assert set(trained_numbers(load(sources, streaming=streaming, data_version=10))) & set(range(15, 20))
+    for numbers in (range(40, 50), range(15, 25)):  # the cache of the other source must follow
+        write("d/validation.jsonl", list(map(LAYOUTS[layout], numbers)))
+        assert set(trained_numbers(load(sources, streaming=streaming))) == set(range(60)) - {*range(15, 25), *numbers}
+
+
+def test_a_source_with_a_validation_split_does_not_train_on_rows_that_another_holds_out(write, load):
+    for name, numbers in {"a": range(60), "d/train": range(60), "d/validation": range(70, 80)}.items():
+        write(f"{name}.jsonl", list(map(LAYOUTS["completions"], numbers)))
+    data = load("a.jsonl\nd")
+    assert len(trained_numbers(data)) == 57
+    assert set(text_of(data.train)).isdisjoint(text_of(data.validation))
