@@ -92,9 +92,8 @@ class Listing:
                     for at in (0, part.size - size)
                 ):
                     raise UsageError(
-                        f"{self.store.place(file)} contains the validation text {other.store.place(part)}, and a "
-                        "stream cannot leave that out. Remove it from the training file, pass other --eval-data, or "
-                        "drop --streaming."
+                        f"{file.name} contains the validation text {part.name}, and a stream cannot leave that out. "
+                        "Remove it from the training file, pass other --eval-data, or drop --streaming."
                     )
 
     def probe(self, file: File) -> str:
