@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))  # nor is `support`
@@ -71,7 +71,8 @@ class AgingRun:
 
     def _upload(self, client: FakeClient, fragment: int, value: float) -> messages.BlobRef:
         payload = encode("fp32", self._values(fragment, value))
-        client.send(messages.Upload(blob=(blob := blob_of(payload))), payload)
+        blob: messages.BlobRef = blob_of(payload)
+        client.send(messages.Upload(blob=blob), payload)
         return blob
 
     def _initialise(self) -> None:
@@ -145,7 +146,7 @@ class AgingRun:
         )
         assert isinstance(answer := outer.ask(commit), messages.Committed), answer
         if version % CHECKPOINT_VERSIONS == 0:
-            state = {
+            state: dict[str, Any] = {
                 "parameters": self._upload(outer, fragment, version),
                 "momentum": self._upload(outer, fragment, -1),
             }
@@ -185,13 +186,13 @@ def measure(folder: Path, ages: Sequence[int], repeats: int) -> list[Limit]:
         calls = [run.advance for run in runs]
         limits = [compare("A round, CPU ms", calls, repeats, time.process_time, 1e3 / TIMED_ROUNDS)]
     for command, flags in {"status": [], "export": ["--output", str(folder / "model.safetensors")]}.items():
-        calls = [partial(run_command, [command, str(place), *flags]) for place in places]
-        limits.append(compare(f"`{command}`, CPU ms", calls, repeats, children_seconds))
-        first, second = (call() for call in calls)
+        commands = [partial(run_command, [command, str(place), *flags]) for place in places]
+        limits.append(compare(f"`{command}`, CPU ms", commands, repeats, children_seconds))
+        first, second = (call() for call in commands)
         print(f"| `{command}`, bytes written | {first:,} | {second:,} | {second / first:.2f} |")
         limits.append(Limit(f"`{command}`, bytes written", second / first, below=GROWTH_MAX))
-    first, second = ((place / "index.sqlite").stat().st_size / 1e6 for place in places)
-    print(f"| The index, MB | {first:.1f} | {second:.1f} | {second / first:.2f} |")
+    small, large = ((place / "index.sqlite").stat().st_size / 1e6 for place in places)
+    print(f"| The index, MB | {small:.1f} | {large:.1f} | {large / small:.2f} |")
     return limits
 
 

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(ROOT), str(ROOT / "tests")]  # neither `benchmarks` nor `support` is an installed package
@@ -72,7 +72,7 @@ class Run:
         worker.ask(messages.Progress(steps=steps, tokens=steps * TOKENS // 10, step_seconds=0.1, telemetry=REPORT))
         data = f"{worker.id} {self.version}".encode()
         name = ContributionId(worker.id, 0, worker.incarnation, self.version + 1)
-        work = {"id": name, "base_version": self.version, "tokens": TOKENS, "steps": 10}
+        work: dict[str, Any] = {"id": name, "base_version": self.version, "tokens": TOKENS, "steps": 10}
         offer = messages.Contribution(**work, blob=blob_of(data), codec="int4", seconds=1.0)
         worker.send(messages.Offer(contribution=offer), data)
         return messages.MergeInput(**work, digest=offer.blob.digest, weight=1.0)
@@ -106,7 +106,7 @@ class Run:
             recorded.clear()
 
     def status(self) -> messages.Status:
-        status = self.broker.client("operator", "viewer").ask(self.viewer.request())
+        status: messages.Status = self.broker.client("operator", "viewer").ask(self.viewer.request())
         messages.pack(status)
         return status
 
@@ -119,7 +119,9 @@ class Run:
         for _ in range(count):
             self.round()
             for _ in range(num_polls):
-                self.viewer.add_telemetry(self.status().telemetry.samples, ())
+                telemetry = self.status().telemetry
+                assert telemetry is not None
+                self.viewer.add_telemetry(telemetry.samples, ())
 
 
 def run_after(num_vanished: int, num_rounds: int) -> Run:

@@ -87,7 +87,7 @@ def main() -> None:
                 optimizer.zero_grad()
                 learner.step(tokens=len(batch), metrics={"loss": loss})
                 if learner.budget_reached:
-                    break
+                    break  # type: ignore[unreachable]
         if learner.load_final_weights():
             with learner.validation() as metrics:
                 metrics.update(evaluate(model, held_out))

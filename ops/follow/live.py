@@ -337,7 +337,7 @@ def progress_line(view: ProgressView, now: float) -> str:
     parts = [percent(status.shown_progress), _done_text(view, status)]
     if view.train_loss is not None:
         parts.append(f"training loss {loss_text(view.train_loss)}")
-    if len(points := view.curve.points) > 1:
+    if len(points := view.curve.points) > 1 and view.curve.last is not None:
         parts.append(f"validation loss {loss_text(points[0].value)} -> {loss_text(view.curve.last)}")
     parts += [f"{name} {text}" for name, text in _other_metrics(view)]
     if (left := view.seconds_left) is not None and not view.is_stale(now):
@@ -538,7 +538,7 @@ def _other_metrics(view: ProgressView) -> list[tuple[str, str]]:
 def _validation_loss(view: ProgressView) -> Text:
     points = view.curve.points
     text = Text.assemble(loss_text(points[0].value))
-    if len(points) == 1:
+    if len(points) == 1 or view.curve.last is None:
         when = f" at {amount(points[0].tokens)} {view.token_unit}" if points[0].tokens else " before training"
         text.append(when, style="dim")
     else:
