@@ -1603,7 +1603,7 @@ class Status(Versioned):
     sites_needed: Annotated[tuple[Name, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
     """The sites that have a key, or else a given weight, and have not spent a privacy budget."""
     sites_missing: Annotated[tuple[Name, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
-    """Those that are not present for the start. After it, the sites that have no merged work, or were given up."""
+    """Needed sites that are absent before the start. Afterwards, sites that lack merged work or were given up."""
     rollback: Rollback | None = None
     """The run's last rollback. `totals` include the work that it undid, and `progress` does not."""
     processes: Annotated[tuple[ProcessInfo, ...], Field(max_length=PROCESSES_MAX, fail_fast=True)] = ()

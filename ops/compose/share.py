@@ -36,7 +36,7 @@ class Script(BaseModel):
     command: list[str] = []
     requirements: str = ""
     digests: dict[str, str] = {}
-    """Those of the command and its files, at the last `docker compose up`."""
+    """Digests of the command and its files at the last `docker compose up`."""
 
 
 class Share(BaseModel):

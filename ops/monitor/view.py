@@ -238,7 +238,7 @@ class RoundsView:
     """The rounds so far. The times are None until a worker has measured a round."""
 
     per_fragment: int
-    """Those of the fragment that has had the fewest."""
+    """The lowest number of rounds that any fragment has had."""
     steps: float | None = None
     """The time of a round in steps: from taking a delta to applying its version."""
     seconds: float | None = None

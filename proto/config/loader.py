@@ -57,7 +57,7 @@ FORMER_KEYS: Final = {f"sync.{old}": f"sync.{new}" for old, new in RENAMED_SYNC.
 }
 """Key in the `config.toml` of a run folder of 0.12.0 or earlier -> today's key. Only files are translated."""
 FORMER_DEFAULT: Final = re.compile(r"# seconds between (two )?checkpoints\ncheckpoint_seconds = 10\.0\n")
-"""What 0.12.0 and earlier wrote into every run folder. As a user's choice, it would lift the limit on the rate."""
+"""The default interval that 0.12.0 and earlier stored. It is ignored, since a set interval lifts the write limit."""
 CONFIG_BYTES_MAX: Final = 1 << 20
 """Size limit of a settings file. All settings with comments take under 20 KB."""
 TOML_ERRORS: Final = (ValueError, RecursionError)

@@ -60,7 +60,7 @@ class BestModel(BaseModel):
     is_exact: bool | None = None
     """Whether the sites have validated exactly these weights. Both are None if the loss is the evaluator's."""
     validation_digest: str | None = None
-    """Of the evaluator's examples, if it is known and they are not private."""
+    """Digest of the evaluator's examples. None if it is unknown, or if they are private."""
     tokens: int = 0
     round: int = 1
     """Before 0.5.0 it was not recorded, and only round 0 was a rollback point."""

@@ -1,4 +1,4 @@
-"""What the Compose services get of a script, and its working directory."""
+"""A script's command, requirements and working directory under Compose."""
 
 import os
 

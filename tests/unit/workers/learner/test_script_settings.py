@@ -1,4 +1,4 @@
-"""What a script tells the broker about its command line and optimizers."""
+"""The arguments and optimizer settings that a script reports to the broker."""
 
 import pytest
 import torch
