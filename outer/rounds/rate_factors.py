@@ -37,7 +37,10 @@ BRAKE_COSINE: Final = -0.1
 RELEASE_MAX: Final = 0.04
 """Largest rise of the brake's logarithm in a round. After a quicker release, the oscillation returns."""
 
-BOOST_MAX: Final = 2.0
+ADDED_GAIN_MAX: Final = 2.0
+"""The boost adds at most this to the gain. It doubles the usual one, and triples that of a run with few rounds."""
+RATE_MAX: Final = 1.4
+"""A higher rate is unstable where learners converge within a round, so the momentum supplies the rest of the gain."""
 BOOST_COSINE: Final = 0.08
 """The boost rises above this, and falls below it. Half of it boosts tuned runs too, and gains low rates nothing."""
 BOOST_SPEED: Final = 4.0
@@ -46,6 +49,7 @@ LONG_ROUND_STEPS: Final = 60
 LONG_ROUND_MARGIN: Final = 0.1
 """Five such rounds can span half a run. `far` then counts as at least `near` less this margin."""
 RISE_MAX: Final = 0.3
+"""Largest rise of the boost's logarithm in a round. A long round counts as two."""
 RISE_FROM: Final = 0.1
 RISE_UNTIL: Final = 0.5
 """The boost rises only in this part of the run. The first rounds look straight at any rate."""
@@ -111,7 +115,7 @@ def with_factors(
     progress: float,
     gain_max: float,
 ) -> MergeRecord:
-    """Multiply the usual rate of `recipe` by the factors of `last`, as far as `cosines` change them.
+    """Multiply the usual gain of `recipe` by the factors of `last`, as far as `cosines` change them.
 
     The boost raises the gain, rate / (1 - momentum), to at most `gain_max`. The brake lowers it at most to its inverse:
     a gain near 1 hardly oscillates, and its run has too few rounds for a release. Without momentum, both factors are 1.
@@ -121,18 +125,25 @@ def with_factors(
     brake, boost = (last.brake, last.boost) if last else (1.0, 1.0)
     if cosines is not None:
         brake *= math.exp(min(RELEASE_MAX, cosines.near - BRAKE_COSINE))
-        rise_max = RISE_MAX if RISE_FROM <= progress <= RISE_UNTIL else 0.0
+        rise_max = RISE_MAX * (2 if _is_long(recipe) else 1) if RISE_FROM <= progress <= RISE_UNTIL else 0.0
         boost *= math.exp(min(rise_max, BOOST_SPEED * (_persistence(cosines, recipe, norms) - BOOST_COSINE)))
     gain = recipe.learning_rate / (1 - recipe.momentum)
     brake = round(min(1.0, max(BRAKE_MIN, gain**-2, brake)), 3)
-    boost = round(max(1.0, min(BOOST_MAX, gain_max / gain, boost)), 3)
-    return recipe.changed(learning_rate=round(recipe.learning_rate * brake * boost, 4), brake=brake, boost=boost)
+    boost = round(max(1.0, min(1 + ADDED_GAIN_MAX / gain, gain_max / gain, boost)), 3)
+    rate, momentum = recipe.learning_rate * brake * boost, recipe.momentum
+    if rate > RATE_MAX:
+        rate, momentum = RATE_MAX, round(1 - (1 - momentum) * RATE_MAX / rate, 4)
+    return recipe.changed(learning_rate=round(rate, 4), momentum=momentum, brake=brake, boost=boost)
+
+
+def _is_long(recipe: MergeRecord) -> bool:
+    return median_low(one.steps for one in recipe.ingredients) >= LONG_ROUND_STEPS
 
 
 def _persistence(cosines: Cosines, recipe: MergeRecord, norms: Mapping[ContributionId, float | None]) -> float:
     """Return the cosine that the boost follows. An unknown `far` lets it rest."""
     far = BOOST_COSINE if cosines.far is None else cosines.far
-    if median_low(one.steps for one in recipe.ingredients) >= LONG_ROUND_STEPS:
+    if _is_long(recipe):
         far = max(far, cosines.near - LONG_ROUND_MARGIN)
     return min(cosines.near, far, 0.0 if _is_dominated(recipe, norms) else 1.0)
 

@@ -124,6 +124,17 @@ def test_long_rounds_need_to_keep_their_direction_only_for_two(start, steps, boo
     assert fragment.run(turning, 20)[-1].boost == boost
 
 
+def test_a_run_with_few_rounds_is_boosted_sooner_and_through_its_momentum(start):
+    fragment = start()
+    fragment.rows = [one.changed(steps=60, tokens=TOKENS // 2) for one in fragment.rows]
+    recipes = fragment.run(persistent, 6)
+    gains = [one.learning_rate / (1 - one.momentum) for one in recipes]
+    assert gains == pytest.approx([1.05] * 3 + [1.92, 3.05, 3.05], abs=0.01)
+    assert max(one.learning_rate for one in recipes) == 1.4
+    last = fragment.run(noise, 8)[-1]
+    assert (last.learning_rate, last.momentum) == (1, 0.05)
+
+
 @pytest.mark.parametrize("progress", [0.05, 0.6])
 def test_the_boost_does_not_rise_early_or_late_in_a_run(start, progress):
     assert start().run(persistent, 12, progress)[-1].boost == 1
