@@ -10,7 +10,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 from typing import Any, Final
 
 import torch
@@ -22,7 +22,7 @@ from torch.utils.hooks import RemovableHandle
 from isles.proto.run.manifest import Manifest
 from isles.workers.learner.sync.decay import StepDecay, tensor_slot
 from isles.workers.learner.telemetry import HostCopy
-from isles.workers.learner.tensors.decay_probe import DecayProbe, kind_of, role_of
+from isles.workers.learner.tensors.decay_probe import DecayProbe, kind_of, new_probes, role_of
 from isles.workers.learner.tensors.optimizer_copies import is_copied, nested_optimizers, with_step_hooks
 
 INTERVAL_SHARE: Final = 1 / 16
@@ -41,17 +41,17 @@ Step = tuple[Optimizer, Any, list[GroupStep]]
 
 @dataclass(eq=False, slots=True)
 class _Factor:
-    """The measured multiple of rate times decay for tensors that share a probe.
+    """The measured multiple of rate times decay for tensors that share probes.
 
     Only the steps and their rates decide when to measure, since an optimizer's step may be collective. Which tensors
     have a gradient may differ between ranks.
     """
 
-    new_probe: Callable[[Group, Tensor], DecayProbe]
+    make_probes: Callable[[Group, Tensor], Sequence[DecayProbe]]
     optimizers: Sequence[Optimizer]
     """All of the learner's, with their wrappers."""
     value: float = 0.0
-    probe: DecayProbe | None = None
+    probes: Sequence[DecayProbe] = ()
     num_steps: int = 0
     due_step: float = 0
     rate: float = 0.0
@@ -63,18 +63,18 @@ class _Factor:
         if self.arriving is not None:
             self.value, self.arriving = self.arriving.means()["factor"], None
         self.num_steps += 1
-        if self.probe and not 1 / RATE_CHANGE_MAX <= rate / self.rate <= RATE_CHANGE_MAX:
+        if self.probes and not 1 / RATE_CHANGE_MAX <= rate / self.rate <= RATE_CHANGE_MAX:
             self.value, self.due_step = 0.0, 0
         if self.num_steps < self.due_step:
             return
         self.rate, self.due_step = rate, self.num_steps + min(INTERVAL_STEPS_MAX, INTERVAL_SHARE * self.num_steps)
         try:
-            self.probe = self.probe or self.new_probe(group, tensors[0])
-            measured = self.probe.measure(group, rate, decay, tensors)
-            if is_copied(tensors[0], self.optimizers, self.probe.state_keys):
+            self.probes = self.probes or self.make_probes(group, tensors[0])
+            measured = reduce(torch.minimum, (one.measure(group, rate, decay, tensors) for one in self.probes))
+            if is_copied(tensors[0], self.optimizers, self.probes[0].state_keys):
                 measured = torch.zeros_like(measured)  # a wrapper such as Lookahead takes back a part of the decay
         except Exception:  # noqa: BLE001 - another library's optimizer may fail in any way without its model
-            self.value, self.probe, self.due_step = 0.0, None, math.inf
+            self.value, self.probes, self.due_step = 0.0, (), math.inf
             return
         if measured.is_cpu:
             self.value = float(measured)
@@ -183,7 +183,7 @@ class DecayWatch:
                         taken[self._slots[id(one)]] -= math.log1p(-share) if 0 < share < 1 else 0.0
 
     def _find_factor(self, optimizer: Optimizer, group: Group, rate: float, decay: float, tensor: Tensor) -> _Factor:
-        new = _Factor(partial(DecayProbe, optimizer, may_communicate=self._may_communicate), self._optimizers)
+        new = _Factor(partial(new_probes, optimizer, may_communicate=self._may_communicate), self._optimizers)
         key = kind_of(optimizer, group, rate, decay), role_of(tensor)
         found = self._factor_of[id(tensor)] = self._factors.setdefault(key, new)
         return found

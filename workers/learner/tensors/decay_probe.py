@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Container, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from threading import Lock
 from typing import Any, Final
@@ -28,6 +28,8 @@ SIDE_BYTES: Final = 256
 """Length of a probe's rows and columns. A 16-bit type gets more values, since most of them round the decay away."""
 SIZE_TENSORS: Final = 4
 """Tensors whose size a probe takes."""
+PEAK_SHARE: Final = 1 / 3
+"""A 16-bit type's second probe has weights of this share of the largest. A higher one leaves more decay unreported."""
 SIZE_MIN: Final = 1e-4
 """Smallest root mean square of a probe's weights. Below it, their decay is lost in the update's rounding."""
 NEGLIGIBLE: Final = 1e-6
@@ -59,22 +61,43 @@ def role_of(tensor: Tensor) -> Hashable:
     return tensor.shape, tensor.dtype, tensor.device, marks
 
 
+def new_probes(
+    optimizer: Optimizer, group: Mapping[str, Any], like: Tensor, *, may_communicate: bool
+) -> list[DecayProbe]:
+    """Return the probes for one role in one kind of group. The smallest of their results counts.
+
+    In 16 bits, large weights lose their decay to rounding first. The outer would enlarge them without end, if it got
+    the share of typical ones.
+    """
+    sizes = [_typical_size, _large_size] if like.itemsize < torch.float32.itemsize else [_typical_size]
+    return [DecayProbe(optimizer, group, like, size_of, may_communicate=may_communicate) for size_of in sizes]
+
+
 class DecayProbe:
-    """The pair of optimizers for one role in one kind of group. It changes nothing of the real optimizer or model.
+    """A pair of optimizers like the real one. It changes nothing of that optimizer or of the model.
 
     Another library's optimizer may fail in any way without its model, so the methods may raise any exception.
 
     Args:
+        size_of: Returns the root mean square of the probe's weights, given the real tensors.
         may_communicate: Whether all ranks create and use such a probe at the same time. Otherwise a collective raises.
     """
 
-    def __init__(self, optimizer: Optimizer, group: Mapping[str, Any], like: Tensor, *, may_communicate: bool) -> None:
+    def __init__(
+        self,
+        optimizer: Optimizer,
+        group: Mapping[str, Any],
+        like: Tensor,
+        size_of: Callable[[Sequence[Tensor]], Tensor],
+        *,
+        may_communicate: bool,
+    ) -> None:
         side = SIDE_BYTES // like.itemsize
         shape = (side, *[1] * (like.dim() - 2), side // 2) if like.dim() > 1 else (4 * side,)
         drawn = torch.randn(2, *shape, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
         pattern, self._noise = drawn.to(like.device, non_blocking=True)
         self._pattern = torch.cat([pattern, pattern], -1)
-        self._optimizer = optimizer
+        self._optimizer, self._size_of = optimizer, size_of
         self._guard = nullcontext() if may_communicate else _without_collectives()
         self._is_plain = type(optimizer).__module__.startswith(PLAIN)
         self._strength: Tensor | None = None
@@ -90,7 +113,7 @@ class DecayProbe:
     @torch.no_grad()
     def measure(self, group: Mapping[str, Any], rate: float, decay: float, tensors: Sequence[Tensor]) -> Tensor:
         """Return the share that a step takes from such tensors, over rate times decay. It does not wait for a GPU."""
-        size = _root_mean_square(tensors[:: math.ceil(len(tensors) / SIZE_TENSORS)])
+        size = self._size_of(tensors).nan_to_num(0, 0).clamp(min=SIZE_MIN)
         first = self._pattern * size
         followed = {key: one for key in self._optimizer.defaults if isinstance(one := group.get(key), float | tuple)}
         for twin, own in zip(self._twins, (decay, NEGLIGIBLE * decay), strict=True):
@@ -183,10 +206,15 @@ def _state_of(twin: Optimizer) -> Mapping[object, Any]:
     return state if isinstance(state := twin.state.get(_weight_of(twin)), Mapping) else {}
 
 
-def _root_mean_square(tensors: Sequence[Tensor]) -> Tensor:
-    held = [local(one) for one in tensors]
+def _typical_size(tensors: Sequence[Tensor]) -> Tensor:
+    held = [local(one) for one in tensors[:: math.ceil(len(tensors) / SIZE_TENSORS)]]
     norm: Tensor = torch.stack([one.norm() for one in held]).float().norm()
-    return (norm / math.sqrt(max(1, sum(one.numel() for one in held)))).nan_to_num(0, 0).clamp(min=SIZE_MIN)
+    return norm / math.sqrt(max(1, sum(one.numel() for one in held)))
+
+
+def _large_size(tensors: Sequence[Tensor]) -> Tensor:
+    peaks = [one.norm(math.inf if one.numel() else 1) for one in map(local, tensors)]  # a rank's part may be empty
+    return PEAK_SHARE * torch.stack(peaks).float().max()
 
 
 def _share_along(change: Tensor, weights: Tensor) -> Tensor:

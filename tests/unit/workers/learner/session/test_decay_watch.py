@@ -315,19 +315,35 @@ def test_the_decay_through_a_momentum_follows_the_size_of_the_weights(growth):
 
 
 @pytest.mark.parametrize(
-    ("make", "rate", "expected"),
+    ("make", "rate", "expected", "withheld"),
     [
-        (partial(optim.AdamW, fused=True), 2e-3, 0.9),
-        (partial(optim.AdamW, fused=True), 3e-4, 0.6),
-        (partial(optim.AdamW, fused=True), 2e-6, 0),
-        (optim.AdamW, 2e-3, 0),
-        (Stochastic, 3e-4, 1),
+        (partial(optim.AdamW, fused=True), 2e-3, 0.9, 0),
+        (partial(optim.AdamW, fused=True), 3e-4, 0.6, 0.2),  # the largest weights keep less than typical ones
+        (partial(optim.AdamW, fused=True), 2e-6, 0, 0),
+        (optim.AdamW, 2e-3, 0, 0),
+        (Stochastic, 3e-4, 1, 0),
     ],
 )
-def test_in_16_bits_only_the_decay_that_survives_rounding_counts(make, rate, expected):
+def test_in_16_bits_only_the_decay_that_survives_rounding_counts(make, rate, expected, withheld):
     reported, real = shares(make, rate, 0.3, torch.bfloat16)
     assert real == pytest.approx(expected, abs=0.15)
-    assert reported == pytest.approx(real, abs=0.1)
+    assert reported == pytest.approx(real - withheld, abs=0.1)
+
+
+@pytest.mark.parametrize(("dtype", "expected"), [(torch.bfloat16, 0), (torch.float32, 1)])
+def test_no_decay_is_reported_that_the_largest_weights_lose_to_rounding(dtype, expected):
+    """The outer would enlarge them in every round."""
+    source = torch.Generator().manual_seed(1)
+    weights = {name: nn.Parameter(0.03 * torch.randn(96, 96, generator=source).to(dtype)) for name in "abcdef"}
+    weights["b"].data[5, 5] = 6
+    optimizer = optim.AdamW(weights.values(), 0.002, weight_decay=0.3, fused=True)
+    watch, _ = watch_of(optimizer, weights)
+    for _ in range(20):
+        for one in weights.values():
+            one.grad = torch.randn(96, 96, generator=source).to(dtype)
+        optimizer.step()
+    assert (weights["b"][5, 5] == 6) == (not expected)
+    assert max(watch.take().values()) == pytest.approx(expected * 20 * 0.002 * 0.3, abs=5e-4)
 
 
 @pytest.mark.parametrize("make", [optim.Adam, partial(optim.RMSprop, momentum=0.9), optim.Adagrad, Projected])
