@@ -1,13 +1,13 @@
 """Compare isles, data parallel and one machine in a run of 20 tokens per parameter, on a slow link.
 
-    python -P benchmarks/wan/long_run.py --json PATH [--minutes N]
+    python -P benchmarks/wan/long_run.py --json PATH [--plot PATH] [--minutes N]
 
 The loop, the links and the speed-up are those of `loss.py`. The GPT is smaller, so that two cores can train it that
-long. All three methods first train with one recipe, and then each with its best rate and weight decay. isles searches
-on the virtual clock, and its rows are real processes.
+long. With Muon and with AdamW, each method gets its best rate and weight decay. isles also trains with those of one
+machine. It searches on the virtual clock, and its rows are real processes.
 
-Allow about an hour on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
-run failed, or if isles is no faster than one machine at the full size. Training requires Linux and root.
+Allow about two hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
+run failed, or if isles is no faster than the best single machine at the full size. Training requires Linux and root.
 `--json benchmarks/wan/long_run.json --minutes 0` shows the published runs.
 """
 
@@ -32,77 +32,84 @@ from benchmarks.measure.host import announce
 from benchmarks.measure.limits import Limit, exit_code
 from benchmarks.wan.links import unsupported_reason
 from benchmarks.wan.loss import SHORT, attempt
-from benchmarks.wan.loss_job import ADAMW, Job, RunError
-from benchmarks.wan.loss_report import notes, search_table
+from benchmarks.wan.loss_job import ADAMW, MUON, Job, RunError
+from benchmarks.wan.loss_report import draw, notes, search_table
 from benchmarks.wan.loss_runs import PendingError, Row, Runs
 from benchmarks.wan.loss_study import Study
+from isles.ops.terminal.plotting import check_plot
 from isles.proto.runtime.cores import available_cores
 
 RECIPE: Final = Job(layers=4, width=64, steps=4500, pace_seconds=0.1, megabits=0.5, rate=0.008, weight_decay=0.1)
-"""Rate x decay x steps is 3.6. The broker's link needs 19 steps for three deltas, about as in `loss.py`."""
+"""The searches start from it. The broker's link needs 19 steps for three deltas, about as in `loss.py`."""
 DECAY_FACTORS: Final = (1.0, 0.25)
 """The multiples of the recipe's weight decay that each method tries."""
-LABELS: Final = ("One machine", "Data parallel", "isles")
+LABELS: Final = {
+    "alone": "One machine",
+    "data-parallel": "Data parallel",
+    "isles": "isles",
+    "unchanged": "isles, one machine's recipe",
+}
+NAMES: Final = {MUON: "Muon", ADAMW: "AdamW"}
 
 
 class LongStudy(Study):
     """Searches the rate for each weight decay, and takes the best pair."""
 
     def _finely_tuned(self, method: str, job: Job, trial: Callable[[Job], Row]) -> Job:
-        if job.learners == 1:
-            job = replace(job, rate=job.rate / 2)  # a smaller batch prefers a lower rate, so this start saves a run
+        # A smaller batch prefers a lower rate, so this start saves a run.
+        job = replace(job, rate=self.base.rate / (2 if job.learners == 1 else 1))
 
         def search(factor: float) -> Job:
             decay = factor * job.weight_decay
-            return self._tuned(f"{method}, {job.steps} steps, decay {decay:g}", replace(job, weight_decay=decay), trial)
+            name = f"{method}, {job.optimizer}, {job.steps} steps, decay {decay:g}"
+            return self._tuned(name, replace(job, weight_decay=decay), trial)
 
         with ThreadPool(available_cores()) as pool:
             found = pool.map(search, DECAY_FACTORS)
         self.searches = dict(sorted(self.searches.items()))  # whichever ended first
         return min(found, key=lambda best: trial(best).loss)
 
-    def with_recipe(self) -> Iterator[Row]:
-        """Yield the rows of `LABELS` for the rate and the weight decay of the recipe."""
-        base = self.base
-        yield self.runs.row(replace(base, method="pooled", learners=1, steps=base.learners * base.steps))
-        yield self.runs.row(replace(base, method="pooled"))
-        yield self.runs.row(base)
-
-    def with_best(self) -> Iterator[Row]:
-        """Yield the rows of `LABELS` for the best rate and weight decay of each."""
-        yield from (self.alone(), self.data_parallel(), self.isles())
-
-    def comparisons(self) -> dict[str, list[Row]]:
-        """Return both comparisons. The searches run first, because they hold two of the recipe's runs."""
-        best = list(self.with_best())
-        return {"one recipe": list(self.with_recipe()), "its best": best}
-
-    def gain(self, row: Row) -> tuple[float, str]:
-        """Return the speed-up over one machine, which has its best rate and weight decay at each length."""
-        return self.speed_up(row, ADAMW)
+    def rows(self, optimizer: str) -> dict[str, Row]:
+        """Return the rows of `LABELS`. All but the last have their own best rate and weight decay."""
+        alone = self.alone(optimizer)
+        unchanged = replace(alone.job, method=self.base.method, learners=self.base.learners, steps=self.base.steps)
+        found = alone, self.data_parallel(optimizer), self.isles(optimizer), self.runs.row(unchanged)
+        return dict(zip(LABELS, found, strict=True))
 
 
 def table(study: LongStudy) -> Iterator[str]:
-    yield "| Method | Inner rate | Weight decay | Loss | Against data parallel | Seconds | Speed-up |"
-    yield "|---" + "|--:" * 6 + "|"
-    for name, rows in study.comparisons().items():
-        _, parallel, _ = rows
-        for label, row in zip(LABELS, rows, strict=True):
-            ratio, bound = study.gain(row)
+    recipe = "Optimizer | Inner rate | Weight decay"
+    yield f"| Method | {recipe} | Loss | Against data parallel | Seconds | Speed-up | Over the best machine |"
+    yield "|---|---" + "|--:" * 7 + "|"
+    for optimizer, name in NAMES.items():
+        rows = study.rows(optimizer)
+        parallel = rows["data-parallel"]
+        for key, row in rows.items():
             gap = "" if row is parallel else f"{100 * (row.loss / parallel.loss - 1):+z.1f} %"
-            recipe = f"{row.job.rate:g} | {row.job.weight_decay:g}"
-            yield f"| {label}, {name} | {recipe} | {row.loss:.3f} | {gap} | {row.seconds:,.0f} | {bound}{ratio:.2f} |"
+            gains = study.speed_up(row, optimizer), study.speed_up_over_best(row)
+            cells = [LABELS[key], name, f"{row.job.rate:g}", f"{row.job.weight_decay:g}", f"{row.loss:.3f}", gap]
+            cells += [f"{row.seconds:,.0f}", *(f"{bound}{ratio:.2f}" for ratio, bound in gains)]
+            yield f"| {' | '.join(cells)} |"
 
 
-def show(study: LongStudy) -> int:
+def plotted(study: LongStudy) -> dict[str, Row]:
+    """Return the rows by their names in `loss_report.LINES`."""
+    return study.rows(ADAMW) | {f"{key}-{MUON}": row for key, row in study.rows(MUON).items()}
+
+
+def show(study: LongStudy, plot: Path | None) -> int:
     """Report the saved runs, and return the exit code."""
     study.runs.deadline = -math.inf
     with suppress(PendingError, RunError):
         print("", *table(study), "", sep="\n")
-        ours = {f"isles, {name}": rows[-1] for name, rows in study.comparisons().items()}
+        rows = {f"{LABELS[key]}, {NAMES[one]}": row for one in NAMES for key, row in study.rows(one).items()}
+        ours = {label: row for label, row in rows.items() if not row.job.is_one_process}
         print(*(f"- {label}: {note}" for label, row in ours.items() for note in notes(row)), "", sep="\n")
         print(*search_table(study), sep="\n")
-        limits = (Limit(f"{label}: the speed-up", study.gain(row)[0], above=1) for label, row in ours.items())
+        if plot:
+            draw(plotted(study), plot)
+        gains = {label: study.speed_up_over_best(row)[0] for label, row in ours.items()}
+        limits = (Limit(f"{label}: the speed-up over the best", gain, above=1) for label, gain in gains.items())
         return exit_code(limits if study.base == RECIPE else ())
     print("Some runs are missing. Repeat the command without --minutes to train them.")
     return 0
@@ -111,16 +118,19 @@ def show(study: LongStudy) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
+    parser.add_argument("--plot", type=Path, help="SVG or PNG file")
     parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time; 0 only reports")
     parser.add_argument("--short", action="store_true", help="smoke test: a tiny model, and no search of the rate")
     arguments = parser.parse_args()
+    if arguments.plot:
+        check_plot(arguments.plot)
     base, search_steps = (SHORT, 0) if arguments.short else (RECIPE, RECIPE.steps)
     if not arguments.minutes:
         if not (arguments.json and arguments.json.is_file()):
             parser.error("--minutes 0 needs an existing file as --json")
         if (runs := Runs.read(arguments.json)).base != base:
             parser.error(f"{arguments.json} has runs of another size: pass the flags that made it")
-        return show(LongStudy(runs, search_steps))
+        return show(LongStudy(runs, search_steps), arguments.plot)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # removes the sites and their processes
     announce()
     if reason := unsupported_reason():
@@ -129,7 +139,7 @@ def main() -> int:
     study = LongStudy(Runs(base, arguments.json), search_steps)
     study.runs.deadline = time.monotonic() + 60 * arguments.minutes
     is_sound = attempt(partial(list, table(study)))
-    code = show(study)
+    code = show(study, arguments.plot)
     return code if is_sound else 1
 
 

@@ -13,9 +13,9 @@ processes with padded steps, on the emulated links of `links.py`. The clock star
                 with speeds of 1, 1, 1/2 and 1/4, in which a fast worker and the broker are killed once. The loss is
                 that of the final weights. As beside a GPU, background coding does not count as overhead.
 
-These use AdamW. Add `-muon` to `alone`, `data-parallel` or `isles` for Muon, or `-shorter` for a quarter of the steps.
-These three search their inner rate at the row's length, and torchft and the preset in shorter runs. A speed-up is the
-time that one machine with the same optimizer needs for the row's final loss, over the row's time.
+These use AdamW, and `alone-muon` uses Muon. Add `-shorter` to `alone`, `data-parallel` or `isles` for a quarter of the
+steps. These three search their inner rate at the row's length, and torchft and the preset in shorter runs. A speed-up
+is the time that one machine with the same optimizer needs for the row's final loss, over the row's time.
 
 Allow about ten hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if
 a run failed, or if the full size misses a limit of `loss_report.py`. Training requires Linux and root, and for torchft
@@ -105,12 +105,11 @@ def measure(study: Study, names: Sequence[str]) -> bool:
     with ThreadPool(available_cores()) as pool:  # its threads do not delay an interrupt
         outcomes = pool.map(attempt, chains, chunksize=1)
 
-    optimizers = [optimizer for name, optimizer in FLEETS.items() if name in names]
-
     def compare(name: str) -> None:
         row = ROWS[name].measure(study)
-        for optimizer in optimizers if name in FLEETS else [row.job.optimizer]:
-            study.speed_up(row, optimizer)
+        study.speed_up(row, row.job.optimizer)
+        if name in FLEETS:
+            study.speed_up_over_best(row)
 
     outcomes += [attempt(partial(compare, name)) for name in names]
     if "isles" in names:

@@ -11,8 +11,9 @@ Result = dict[str, Any]
 
 ADAMW: Final = "adamw"
 MUON: Final = "muon"
-MUON_SLOWDOWN: Final = 3
-"""A step with Muon takes about this many times the CPU time of one with AdamW."""
+OPTIMIZERS: Final = (ADAMW, MUON)
+MUON_COST: Final = 3
+"""A step with Muon takes up to this many times the CPU time of one with AdamW."""
 TORCHFT: Final = "torchft:"
 ROUGH_SPEEDS: Final = (1.0, 1.0, 0.5, 0.25)
 MARKS: Final = (1 / 3, 1 / 2, 2 / 3)
@@ -79,13 +80,11 @@ class Job:
     interval_steps: int = 0
     """A fixed H; 0 leaves it unset."""
     is_rough: bool = False
-    slowdown: int = 1
-    """Slows the steps and the links alike, so that costly steps fit on the cores. The tables divide it out."""
 
     @property
     def shape(self) -> Shape:
         factor = Streaming.parse(self.method).link_factor if self.method.startswith(TORCHFT) else 1
-        return Shape(1e6 * self.megabits * factor / self.slowdown, self.slowdown * self.milliseconds / 1000)
+        return Shape(1e6 * self.megabits * factor, self.milliseconds / 1000)
 
     @property
     def is_one_process(self) -> bool:
@@ -94,9 +93,9 @@ class Job:
     @property
     def timeout_seconds(self) -> float:
         """The time of all learners' steps in sequence, at no less than the full size's pace, and ten minutes."""
-        slowdown = max(self.slowdown, MUON_SLOWDOWN if self.optimizer == MUON else 1)
-        return slowdown * self.learners * self.steps * max(self.pace_seconds, Job.pace_seconds) + 600
+        cost = MUON_COST if self.optimizer == MUON else 1
+        return cost * self.learners * self.steps * max(self.pace_seconds, Job.pace_seconds) + 600
 
     def pace_at(self, site: int) -> float:
         speed = ROUGH_SPEEDS[site % len(ROUGH_SPEEDS)] if self.is_rough else 1
-        return self.slowdown * self.pace_seconds / speed
+        return self.pace_seconds / speed

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.measure.limits import Limit
-from benchmarks.wan.loss_job import ADAMW, TORCHFT, Result, RunError, Streaming
+from benchmarks.wan.loss_job import TORCHFT, Result, RunError, Streaming
 from benchmarks.wan.loss_runs import PendingError, Row
 from benchmarks.wan.loss_study import FLEETS, ROWS, Study, best_of
 from isles.ops.terminal.plotting import COLOURS, GREY, new_figure, save
@@ -45,7 +45,7 @@ def report(study: Study, rows: dict[str, Row]) -> Iterator[str]:
     for name in FLEETS:
         if name in rows:
             with suppress(PendingError, RunError):
-                speed_up, bound = min(study.speed_up(rows[name], one) for one in FLEETS.values())
+                speed_up, bound = study.speed_up_over_best(rows[name])
                 yield f"- {ROWS[name].label}: a speed-up of {bound}{speed_up:.2f} over the best single machine"
     for name, row in rows.items():
         yield from (f"- {ROWS[name].label}: {note}" for note in notes(row))
@@ -77,7 +77,7 @@ def excess(row: Row, rows: dict[str, Row]) -> float | None:
 
 def limits(study: Study, rows: dict[str, Row]) -> Iterator[Limit]:
     """Yield the limits of the full size, for the rows that are saved."""
-    for name in ("isles", "isles-2", "isles-muon", "rough"):
+    for name in ("isles", "isles-2", "rough"):
         if name not in rows:
             continue
         row, label = rows[name], ROWS[name].label
@@ -88,7 +88,7 @@ def limits(study: Study, rows: dict[str, Row]) -> Iterator[Limit]:
         share = statistics.fmean(limit == "link" for _, limit in row.result["intervals"])
         yield Limit(f"{label}: the share of rounds whose H the link set", share, above=0.5)
         yield Limit(f"{label}: data parallel's traffic over its own", row.traffic_saving, above=TRAFFIC_SAVING_MIN)
-        if row.job.optimizer == ADAMW and (gap := excess(row, rows)) is not None:
+        if (gap := excess(row, rows)) is not None:
             yield Limit(f"{label}: the loss over data parallel's", 1 + gap, below=1 + EXCESS_MAX)
 
 
@@ -133,7 +133,7 @@ def notes(row: Row) -> Iterator[str]:
         yield steps if job.preset else f"{steps}; {_rounds_text(result)}"
         if not job.is_rough:
             yield f"1/{row.traffic_saving:.0f} of data parallel's traffic in fp32"
-    busy, late = result["busy_seconds"] / (job.slowdown * row.seconds), result["late_fraction"]
+    busy, late = result["busy_seconds"] / row.seconds, result["late_fraction"]
     warning = ". **The cores were a limit: repeat it on an idle machine**" if late > LATE_FRACTION_MAX else ""
     yield f"step rate {result['speed']:.3f}, busiest link {100 * busy:.0f} %, late steps {100 * late:.1f} %{warning}"
 
@@ -167,7 +167,7 @@ def draw(rows: dict[str, Row], path: Path) -> None:
         axes.plot(minutes, losses, ls=style, color=colour, linewidth=width, label=text, marker="o", markevery=[-1])
     job, result = next(iter(shown.values()))
     finals = [row.loss for row in shown.values()]
-    axes.set_title(f"A GPT of {result['parameters'] / 1e6:.2g} M parameters on {job.learners} machines at {job.shape}")
+    axes.set_title(f"A GPT of {result['parameters']:,} parameters on {job.learners} machines at {job.shape}")
     axes.set(xlabel="Minutes, for equal tokens", ylabel="Validation loss, nats per byte")
     axes.set(xlim=(0, None), ylim=(0.96 * min(finals), 1.4 * max(finals)))
     axes.legend(edgecolor="none", framealpha=1, loc="upper right")

@@ -29,8 +29,8 @@ class Row(NamedTuple):
 
     @property
     def curve(self) -> list[tuple[float, float]]:
-        """The seconds, without any slowdown, and the loss at each validation."""
-        return [(seconds / self.job.slowdown, loss) for seconds, loss in self.result["curve"]]
+        """The seconds and the loss at each validation."""
+        return [(seconds, loss) for seconds, loss in self.result["curve"]]
 
     @property
     def seconds(self) -> float:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from benchmarks.quality.cases import steps_to_reach
-from benchmarks.wan.loss_job import ADAMW, MUON, MUON_SLOWDOWN, Job, Result, RunError, Streaming
+from benchmarks.wan.loss_job import ADAMW, MUON, OPTIMIZERS, Job, Result, RunError, Streaming
 from benchmarks.wan.loss_runs import Row, Runs
 from benchmarks.wan.loss_sites import ask_plan
 from isles.proto.run.record import SyncSettings
@@ -76,14 +76,10 @@ class Study:
 
     def data_parallel(self, optimizer: str = ADAMW, fraction: float = 1.0, repeat: int = 0) -> Row:
         job = replace(self._job(optimizer, fraction), method="pooled")
-        if optimizer == MUON:
-            job = replace(job, rate=2 * job.rate)  # the joint batch prefers a higher rate, so this start saves a run
         return self._repeated(self._finely_tuned("data parallel", job, self.runs.row), repeat)
 
     def isles_job(self, optimizer: str = ADAMW, fraction: float = 1.0) -> Job:
-        job = self._job(optimizer, fraction)
-        job = self._finely_tuned("isles", job, self._simulated)
-        return replace(job, slowdown=MUON_SLOWDOWN) if optimizer == MUON else job
+        return self._finely_tuned("isles", self._job(optimizer, fraction), self._simulated)
 
     def isles(self, optimizer: str = ADAMW, fraction: float = 1.0, repeat: int = 0) -> Row:
         return self._repeated(self.isles_job(optimizer, fraction), repeat)
@@ -109,6 +105,10 @@ class Study:
         fraction = 1.0 if optimizer == row.job.optimizer else SHORTER * row.job.steps / self.base.steps
         steps, bound = self.steps_alone(row.loss, optimizer, fraction)
         return steps * self.base.pace_seconds / row.seconds, bound
+
+    def speed_up_over_best(self, row: Row) -> tuple[float, str]:
+        """Return the speed-up over one machine with whichever optimizer reaches the row's loss sooner."""
+        return min(self.speed_up(row, optimizer) for optimizer in OPTIMIZERS)
 
     def steps_alone(self, loss: float, optimizer: str = ADAMW, fraction: float = 1.0) -> tuple[float, str]:
         """Return one machine's steps for a loss, between two whole runs. Halve or double from `fraction` to find them.
@@ -212,7 +212,7 @@ class Kind(NamedTuple):
 
 
 def _methods(suffix: str, label: str, **variant: Any) -> dict[str, Kind]:
-    """Return the rows of one machine, data parallel and isles, for one optimizer and length."""
+    """Return the rows of one machine, data parallel and isles, for one length."""
     alone, parallel = partial(Study.alone, **variant), partial(Study.data_parallel, **variant)
     isles, search = partial(Study.isles, **variant), partial(Study.isles_job, **variant)
     return {
@@ -223,6 +223,7 @@ def _methods(suffix: str, label: str, **variant: Any) -> dict[str, Kind]:
 
 
 _torchft_fast = partial(Study.torchft, link_factor=CONTROL_FACTOR)
+_alone_muon = partial(Study.alone, optimizer=MUON)
 ROWS: Final = {
     **_methods("", ""),
     "data-parallel-2": Kind("Data parallel, second seed", "baselines", partial(Study.data_parallel, repeat=1)),
@@ -232,8 +233,8 @@ ROWS: Final = {
     "torchft": Kind("torchft", "peers", Study.torchft),
     "torchft-fast": Kind("torchft, faster link", "peers", _torchft_fast),
     "torchft-half": Kind("torchft, faster link, half the rate", "peers", partial(_torchft_fast, rate_factor=0.5)),
-    **_methods("-muon", ", Muon", optimizer=MUON),
+    "alone-muon": Kind("One machine, Muon", "baselines", _alone_muon, _alone_muon),
     **_methods("-shorter", ", shorter run", fraction=SHORTER),
 }
-FLEETS: Final = {"isles": ADAMW, "rough": ADAMW, "isles-shorter": ADAMW, "isles-muon": MUON}
-"""The rows that are also compared with the best single machine, and their optimizers."""
+FLEETS: Final = ("isles", "rough", "isles-shorter")
+"""The rows that are also compared with the best single machine."""

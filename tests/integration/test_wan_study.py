@@ -7,6 +7,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,7 @@ def modelled(job):
         "intervals": [(20, "link")],
         "parameters": 10**4,
     }
-    return {"curve": [(job.slowdown * seconds, loss)], **figures, **others}
+    return {"curve": [(seconds, loss)], **figures, **others}
 
 
 def make_study(path=None, train=modelled):
@@ -75,7 +76,7 @@ def test_the_searches_find_each_methods_best_settings_and_speed_ups_come_from_wh
     study.runs.deadline = -math.inf
     rows = saved_rows(study)
     rates = {"alone": 0.00025, "data-parallel": 0.001, "isles": 0.004}
-    rates |= {f"{name}-{variant}": 2 * rate for name, rate in rates.items() for variant in ("muon", "shorter")}
+    rates |= {f"{name}-shorter": 2 * rate for name, rate in rates.items()} | {"alone-muon": 0.0005}
     rates |= {"data-parallel-2": 0.001, "isles-2": 0.004, "rough": 0.004, "preset": 0.008}
     rates |= {"torchft": 0.002, "torchft-fast": 0.002, "torchft-half": 0.001}
     assert {name: row.job.rate for name, row in rows.items()} == rates
@@ -86,11 +87,9 @@ def test_the_searches_find_each_methods_best_settings_and_speed_ups_come_from_wh
     lines = list(report(study, rows))
     assert "| isles | 0.004 | 1.835 | +5.9 % | 800 | 3.00 | 1 | 1 |" in lines
     assert "| Median H | 10 | 20 | 2.00 |" in lines
-    assert "| isles, Muon | 0.008 | 1.693 | +5.9 % | 800 | 3.00 | 1 | 1 |" in lines
     assert "| isles, shorter run | 0.008 | 2.422 | +5.9 % | 200 | 3.00 | 1 | 1 |" in lines
     assert "- isles: a speed-up of 2.00 over the best single machine" in lines
     assert "- isles, shorter run: a speed-up of 2.00 over the best single machine" in lines
-    assert "- isles, Muon: a speed-up of 3.00 over the best single machine" in lines
 
 
 @pytest.mark.parametrize("name", ["alone", "data-parallel", "isles"])
@@ -99,13 +98,6 @@ def test_a_best_rate_between_two_tied_ones_is_found(name):
 
     study = make_study(train=lambda job: {"curve": [(1, 1 + 0.1 * math.log(job.rate / 0.0007) ** 2)]})
     assert ROWS[name].measure(study).job.rate == 0.00071
-
-
-def test_a_slowdown_keeps_the_steps_that_a_transfer_takes():
-    from benchmarks.wan.loss_job import Job
-
-    slowed, same = Job(slowdown=2), Job(pace_seconds=1, megabits=1, milliseconds=160)
-    assert (slowed.shape, slowed.pace_at(0)) == (same.shape, same.pace_at(0))
 
 
 @pytest.mark.parametrize(
@@ -171,7 +163,9 @@ def test_a_failed_run_spares_the_other_rows_and_is_the_only_one_that_a_second_ca
         return modelled(job)
 
     jobs, path, names = [], tmp_path / "runs.json", ["torchft", "rough", "preset"]
-    assert not measure(make_study(path, failing), names)
+    study = make_study(path, failing)
+    study.speed_up_over_best(study.isles())  # the rough fleet needs the same baselines
+    assert not measure(study, names)
     study = make_study(path, lambda job: jobs.append(job) or modelled(job))
     assert measure(study, names)
     assert [job.is_rough for job in jobs] == [True]
@@ -294,20 +288,22 @@ def modelled_with_decay(job):
 
 def test_the_long_run_tunes_the_rate_and_the_decay_of_each_method_at_its_length():
     from benchmarks.wan.long_run import RECIPE, LongStudy, table
+    from benchmarks.wan.loss_job import OPTIMIZERS
     from benchmarks.wan.loss_runs import Runs
 
     jobs = []
     study = LongStudy(Runs(RECIPE, None, lambda job: jobs.append(job) or modelled_with_decay(job)), RECIPE.steps)
     lines = list(table(study))
-    recipes = {
-        name: [(row.job.rate, row.job.weight_decay) for row in rows] for name, rows in study.comparisons().items()
-    }
-    assert recipes == {"one recipe": 3 * [(0.008, 0.1)], "its best": [(0.002, 0.025), (0.008, 0.1), (0.032, 0.1)]}
-    assert "| isles, its best | 0.032 | 0.1 | 1.493 | +5.9 % | 450 | 3.00 |" in lines
-    for method, steps in (("pooled", 18_000), ("pooled", 4500), ("simulated", 4500)):
-        decays = [job.weight_decay for job in jobs if (job.method, job.steps) == (method, steps)]
+    recipes = {one: [(row.job.rate, row.job.weight_decay) for row in study.rows(one).values()] for one in OPTIMIZERS}
+    assert recipes["adamw"] == [(0.002, 0.025), (0.008, 0.1), (0.032, 0.1), (0.002, 0.025)]
+    assert recipes["muon"] == [(2 * rate, decay) for rate, decay in recipes["adamw"]]
+    assert "| isles | AdamW | 0.032 | 0.1 | 1.493 | +5.9 % | 450 | 3.00 | 2.00 |" in lines
+    assert "| isles | Muon | 0.064 | 0.1 | 1.376 | +5.9 % | 450 | 3.00 | 3.00 |" in lines
+    for optimizer, size in product(OPTIMIZERS, (("pooled", 18_000), ("pooled", 4500), ("simulated", 4500))):
+        decays = [job.weight_decay for job in jobs if (job.optimizer, job.method, job.steps) == (optimizer, *size)]
         assert min(decays.count(0.1), decays.count(0.025)) >= 3
-    assert [job.rate for job in jobs if job.method == "isles"] == [0.032, 0.008]
+    real = [(job.rate, job.learners, job.steps) for job in jobs if job.method == "isles"]
+    assert real == [(rate, 4, 4500) for rate in (0.064, 0.004, 0.032, 0.002)]
 
 
 def test_a_file_from_before_a_setting_existed_resumes(tmp_path):
@@ -333,10 +329,10 @@ def test_the_long_run_has_twenty_tokens_per_parameter_and_a_decay_that_matters()
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_a_tiny_long_run_trains_both_comparisons_and_reports_them_again(tmp_path):
+def test_a_tiny_long_run_trains_both_optimizers_and_reports_them_again(tmp_path):
     command = [sys.executable, "-P", ROOT / "benchmarks/wan/long_run.py", "--short", f"--json={tmp_path}/runs.json"]
     trained, shown = (subprocess.check_output([*command, *more], text=True) for more in ([], ["--minutes=0"]))
     assert shown in trained
-    losses = [float(line.split(" | ")[3]) for line in shown.splitlines() if line.startswith("| isles, ")]
-    assert len(losses) == 2
+    losses = [float(line.split(" | ")[4]) for line in shown.splitlines() if line.startswith("| isles")]
+    assert len(losses) == 4
     assert max(losses) < 4
