@@ -35,14 +35,14 @@ from benchmarks.wan.loss import SHORT, attempt
 from benchmarks.wan.loss_job import ADAMW, MUON, Job, RunError
 from benchmarks.wan.loss_report import draw, notes, search_table
 from benchmarks.wan.loss_runs import PendingError, Row, Runs
-from benchmarks.wan.loss_study import Study
+from benchmarks.wan.loss_study import BY_RATE, Study
 from isles.ops.terminal.plotting import check_plot
 from isles.proto.runtime.cores import available_cores
 
 RECIPE: Final = Job(layers=4, width=64, steps=4500, pace_seconds=0.1, megabits=0.5, rate=0.008, weight_decay=0.1)
 """The searches start from it. The broker's link needs 19 steps for three deltas, about as in `loss.py`."""
-DECAY_FACTORS: Final = (1.0, 0.25)
-"""The multiples of the recipe's weight decay that each method tries."""
+DECAY_STEP: Final = 0.25
+"""The ratio of one weight decay in a search to the one before."""
 LABELS: Final = {
     "alone": "One machine",
     "data-parallel": "Data parallel",
@@ -53,28 +53,42 @@ NAMES: Final = {MUON: "Muon", ADAMW: "AdamW"}
 
 
 class LongStudy(Study):
-    """Searches the rate for each weight decay, and takes the best pair."""
+    """Searches the rate for two weight decays. If the lower one wins, its rate is also tried with a third."""
+
+    def _first_fraction(self, row: Row, optimizer: str) -> float:
+        return 1.0  # the table has these runs anyway
 
     def _finely_tuned(self, method: str, job: Job, trial: Callable[[Job], Row]) -> Job:
         # A smaller batch prefers a lower rate, so this start saves a run.
         job = replace(job, rate=self.base.rate / (2 if job.learners == 1 else 1))
 
-        def search(factor: float) -> Job:
-            decay = factor * job.weight_decay
-            name = f"{method}, {job.optimizer}, {job.steps} steps, decay {decay:g}"
-            return self._tuned(name, replace(job, weight_decay=decay), trial)
+        def name(one: Job) -> str:
+            return f"{method}, {one.optimizer}, {one.steps} steps, decay {one.weight_decay:g}"
 
         with ThreadPool(available_cores()) as pool:
-            found = pool.map(search, DECAY_FACTORS)
+            found = pool.map(lambda one: self._tuned(name(one), one, trial), (job, _with_less_decay(job)))
+        if self.search_steps and trial(found[1]).loss < trial(found[0]).loss:
+            found.append(third := _with_less_decay(found[1]))
+            self.searches[name(third) + BY_RATE] = {third.rate: trial(third).loss}
         self.searches = dict(sorted(self.searches.items()))  # whichever ended first
         return min(found, key=lambda best: trial(best).loss)
 
     def rows(self, optimizer: str) -> dict[str, Row]:
-        """Return the rows of `LABELS`. All but the last have their own best rate and weight decay."""
-        alone = self.alone(optimizer)
-        unchanged = replace(alone.job, method=self.base.method, learners=self.base.learners, steps=self.base.steps)
-        found = alone, self.data_parallel(optimizer), self.isles(optimizer), self.runs.row(unchanged)
-        return dict(zip(LABELS, found, strict=True))
+        """Return the rows of `LABELS` that are saved or may start."""
+        rows = {}
+        for key, measure in zip(LABELS, (self.alone, self.data_parallel, self.isles, self.unchanged), strict=True):
+            with suppress(PendingError):
+                rows[key] = measure(optimizer)
+        return rows
+
+    def unchanged(self, optimizer: str) -> Row:
+        """Return isles with the best rate and weight decay of one machine."""
+        job = self.alone(optimizer).job
+        return self.runs.row(replace(self.base, optimizer=optimizer, rate=job.rate, weight_decay=job.weight_decay))
+
+
+def _with_less_decay(job: Job) -> Job:
+    return replace(job, weight_decay=DECAY_STEP * job.weight_decay)
 
 
 def table(study: LongStudy) -> Iterator[str]:
@@ -82,10 +96,9 @@ def table(study: LongStudy) -> Iterator[str]:
     yield f"| Method | {recipe} | Loss | Against data parallel | Seconds | Speed-up | Over the best machine |"
     yield "|---|---" + "|--:" * 7 + "|"
     for optimizer, name in NAMES.items():
-        rows = study.rows(optimizer)
-        parallel = rows["data-parallel"]
-        for key, row in rows.items():
-            gap = "" if row is parallel else f"{100 * (row.loss / parallel.loss - 1):+z.1f} %"
+        parallel = study.data_parallel(optimizer)
+        for key, row in study.rows(optimizer).items():
+            gap = "" if row == parallel else f"{100 * (row.loss / parallel.loss - 1):+z.1f} %"
             gains = study.speed_up(row, optimizer), study.speed_up_over_best(row)
             cells = [LABELS[key], name, f"{row.job.rate:g}", f"{row.job.weight_decay:g}", f"{row.loss:.3f}", gap]
             cells += [f"{row.seconds:,.0f}", *(f"{bound}{ratio:.2f}" for ratio, bound in gains)]

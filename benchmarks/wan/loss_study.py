@@ -101,9 +101,7 @@ class Study:
 
     def speed_up(self, row: Row, optimizer: str) -> tuple[float, str]:
         """Return the time of one machine with `optimizer` for the row's loss, over the row's. See `steps_alone`."""
-        # A better optimizer may need no run of the full length.
-        fraction = 1.0 if optimizer == row.job.optimizer else SHORTER * row.job.steps / self.base.steps
-        steps, bound = self.steps_alone(row.loss, optimizer, fraction)
+        steps, bound = self.steps_alone(row.loss, optimizer, self._first_fraction(row, optimizer))
         return steps * self.base.pace_seconds / row.seconds, bound
 
     def speed_up_over_best(self, row: Row) -> tuple[float, str]:
@@ -122,6 +120,10 @@ class Study:
             if steps := steps_to_reach(loss, sorted((one.job.steps, one.loss) for one in (before, row))):
                 return steps, ""
         return row.job.steps, "under " if factor < 1 else "over "
+
+    def _first_fraction(self, row: Row, optimizer: str) -> float:
+        """A better optimizer may need no run of the full length."""
+        return 1.0 if optimizer == row.job.optimizer else SHORTER * row.job.steps / self.base.steps
 
     def _search_torchft(self, link_factor: int) -> Result:
         """Search the inner rate, the outer step and H in turn, and then the inner rate again."""

@@ -302,6 +302,7 @@ def test_the_long_run_tunes_the_rate_and_the_decay_of_each_method_at_its_length(
     for optimizer, size in product(OPTIMIZERS, (("pooled", 18_000), ("pooled", 4500), ("simulated", 4500))):
         decays = [job.weight_decay for job in jobs if (job.optimizer, job.method, job.steps) == (optimizer, *size)]
         assert min(decays.count(0.1), decays.count(0.025)) >= 3
+    assert {job.learners for job in jobs if job.weight_decay == 0.00625} == {1}, "only where the lower decay won"
     real = [(job.rate, job.learners, job.steps) for job in jobs if job.method == "isles"]
     assert real == [(rate, 4, 4500) for rate in (0.064, 0.004, 0.032, 0.002)]
 
