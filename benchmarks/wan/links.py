@@ -58,7 +58,7 @@ class Shape:
         if not self.bits_per_second:
             return "unlimited"
         lossy = f", {100 * self.loss_fraction:g} % lost" if self.loss_fraction else ""
-        return f"{self.bits_per_second / _MEGABIT:.0f} Mbit/s, {1000 * self.round_trip_seconds:.0f} ms{lossy}"
+        return f"{self.bits_per_second / _MEGABIT:,g} Mbit/s, {1000 * self.round_trip_seconds:.0f} ms{lossy}"
 
 
 @dataclass

@@ -6,7 +6,7 @@ The loop, the links and the speed-up are those of `loss.py`. The GPT is smaller,
 long. With Muon and with AdamW, each method gets its best rate and weight decay. isles also trains with those of one
 machine. It searches on the virtual clock, and its rows are real processes.
 
-Allow about two hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
+Allow about three hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
 run failed, or if isles is no faster than the best single machine at the full size. Training requires Linux and root.
 `--json benchmarks/wan/long_run.json --minutes 0` shows the published runs.
 """
@@ -33,7 +33,7 @@ from benchmarks.measure.limits import Limit, exit_code
 from benchmarks.wan.links import unsupported_reason
 from benchmarks.wan.loss import SHORT, attempt
 from benchmarks.wan.loss_job import ADAMW, MUON, Job, RunError
-from benchmarks.wan.loss_report import draw, notes, search_table
+from benchmarks.wan.loss_report import SPEED_UPS, draw, notes, search_table
 from benchmarks.wan.loss_runs import PendingError, Row, Runs
 from benchmarks.wan.loss_study import BY_RATE, Study
 from isles.ops.terminal.plotting import check_plot
@@ -92,8 +92,7 @@ def _with_less_decay(job: Job) -> Job:
 
 
 def table(study: LongStudy) -> Iterator[str]:
-    recipe = "Optimizer | Inner rate | Weight decay"
-    yield f"| Method | {recipe} | Loss | Against data parallel | Seconds | Speed-up | Over the best machine |"
+    yield f"| Method | Optimizer | Inner rate | Weight decay | Loss | Against data parallel | Seconds | {SPEED_UPS} |"
     yield "|---|---" + "|--:" * 7 + "|"
     for optimizer, name in NAMES.items():
         parallel = study.data_parallel(optimizer)

@@ -17,7 +17,7 @@ These use AdamW, and `alone-muon` uses Muon. Add `-shorter` to `alone`, `data-pa
 steps. These three search their inner rate at the row's length, and torchft and the preset in shorter runs. A speed-up
 is the time that one machine with the same optimizer needs for the row's final loss, over the row's time.
 
-Allow about ten hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if
+Allow about eight hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if
 a run failed, or if the full size misses a limit of `loss_report.py`. Training requires Linux and root, and for torchft
 the environment of `benchmarks/peers/README.md`. `--json benchmarks/wan/wan.json --minutes 0` shows the published runs.
 """

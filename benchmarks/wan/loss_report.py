@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ LATE_FRACTION_MAX: Final = 0.05
 """If more steps than this outlast their padding, the cores were a limit."""
 EXCESS_MAX: Final = 0.03
 TRAFFIC_SAVING_MIN: Final = 100
+SPEED_UPS: Final = "Speed-up | Over the best machine"
 LINES: Final = {
     "isles": ("isles", COLOURS[0], "-"),
     "torchft": ("torchft", COLOURS[1], "-"),
@@ -42,11 +44,6 @@ def saved_rows(study: Study) -> dict[str, Row]:
 def report(study: Study, rows: dict[str, Row]) -> Iterator[str]:
     yield from table(study, rows)
     yield ""
-    for name in FLEETS:
-        if name in rows:
-            with suppress(PendingError, RunError):
-                speed_up, bound = study.speed_up_over_best(rows[name])
-                yield f"- {ROWS[name].label}: a speed-up of {bound}{speed_up:.2f} over the best single machine"
     for name, row in rows.items():
         yield from (f"- {ROWS[name].label}: {note}" for note in notes(row))
     yield ""
@@ -93,18 +90,23 @@ def limits(study: Study, rows: dict[str, Row]) -> Iterator[Limit]:
 
 
 def table(study: Study, rows: dict[str, Row]) -> Iterator[str]:
-    yield "| Method | Inner rate | Loss | Against data parallel | Seconds | Speed-up | Rounds | MB on one link |"
-    yield "|---" + "|--:" * 7 + "|"
+    yield f"| Method | Inner rate | Loss | Against data parallel | Seconds | {SPEED_UPS} | Rounds | MB on one link |"
+    yield "|---" + "|--:" * 8 + "|"
     for name, row in rows.items():
         job, result = row
         gap = "" if (found := excess(row, rows)) is None else f"{100 * found:+z.1f} %"
-        speed_up = "pending"
-        with suppress(PendingError, RunError):
-            ratio, bound = study.speed_up(row, job.optimizer)
-            speed_up = f"{bound}{ratio:.2f}"
+        same = speed_up_text(partial(study.speed_up, row, job.optimizer))
+        best = speed_up_text(partial(study.speed_up_over_best, row)) if name in FLEETS else ""
         traffic = ["", ""] if job.is_one_process else [str(result["rounds"]), f"{result['megabytes']:,.0f}"]
-        cells = [ROWS[name].label, f"{job.rate:g}", f"{row.loss:.3f}", gap, f"{row.seconds:,.0f}", speed_up, *traffic]
-        yield f"| {' | '.join(cells)} |"
+        cells = [ROWS[name].label, f"{job.rate:g}", f"{row.loss:.3f}", gap, f"{row.seconds:,.0f}", same, best]
+        yield f"| {' | '.join(cells + traffic)} |"
+
+
+def speed_up_text(find: Callable[[], tuple[float, str]]) -> str:
+    with suppress(PendingError, RunError):
+        ratio, bound = find()
+        return f"{bound}{ratio:.2f}"
+    return "pending"
 
 
 def search_table(study: Study) -> Iterator[str]:

@@ -85,11 +85,9 @@ def test_the_searches_find_each_methods_best_settings_and_speed_ups_come_from_wh
     assert rows["torchft-fast"].job.method == "torchft:50,0.4,0.9,0,4"
     assert list(study.searches["isles, adamw, 1600 steps: loss by inner rate"]) == [1e-3, 5e-4, 2e-3, 4e-3, 8e-3]
     lines = list(report(study, rows))
-    assert "| isles | 0.004 | 1.835 | +5.9 % | 800 | 3.00 | 1 | 1 |" in lines
+    assert "| isles | 0.004 | 1.835 | +5.9 % | 800 | 3.00 | 2.00 | 1 | 1 |" in lines
     assert "| Median H | 10 | 20 | 2.00 |" in lines
-    assert "| isles, shorter run | 0.008 | 2.422 | +5.9 % | 200 | 3.00 | 1 | 1 |" in lines
-    assert "- isles: a speed-up of 2.00 over the best single machine" in lines
-    assert "- isles, shorter run: a speed-up of 2.00 over the best single machine" in lines
+    assert "| isles, shorter run | 0.008 | 2.422 | +5.9 % | 200 | 3.00 | 2.00 | 1 | 1 |" in lines
 
 
 @pytest.mark.parametrize("name", ["alone", "data-parallel", "isles"])

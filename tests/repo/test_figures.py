@@ -73,7 +73,7 @@ def test_the_published_runs_have_the_full_size_and_meet_their_limits(study, rows
     from benchmarks.wan.loss_report import limits
 
     assert study.base == Job()
-    assert [one.holds for one in limits(study, rows)] == 8 * [True]
+    assert [one.holds for one in limits(study, rows)] == 5 * [True]
 
 
 def test_the_method_states_how_far_the_cores_were_a_limit(rows):
@@ -90,29 +90,25 @@ def gap(row, baseline, digits=1):
     return percent(row.loss / baseline.loss - 1, digits)
 
 
-def gain(study, row, optimizer):
-    ratio, bound = study.speed_up(row, optimizer)
+def gain(study, row):
+    """Return the speed-up over the best single machine."""
+    ratio, bound = study.speed_up_over_best(row)
     return f"{bound}{ratio:.1f}"
 
 
 def test_the_readmes_table_follows_from_the_runs(study, rows, long_study):
-    def cells(name, baseline):
-        row = rows[name]
-        adamw = gain(study, row, "adamw") if row.job.optimizer == "adamw" else ""
-        return [adamw, gain(study, row, "muon"), gap(row, rows[baseline])]
-
+    muon = long_study.rows("muon")
     expected = [
-        cells("isles", "data-parallel"),
-        cells("isles-muon", "data-parallel-muon"),
-        cells("rough", "data-parallel"),
-        cells("isles-shorter", "data-parallel-shorter"),
+        [gain(long_study, muon["isles"]), gap(muon["isles"], muon["data-parallel"])],
+        [gain(long_study, muon["unchanged"]), gap(muon["unchanged"], muon["data-parallel"])],
+        [gain(study, rows["isles"]), gap(rows["isles"], rows["data-parallel"])],
     ]
-    for _, parallel, ours in reversed(long_study.comparisons().values()):
-        expected.append([gain(long_study, ours, "adamw"), "", gap(ours, parallel)])
     _, _, *lines = (line for line in section(README, "Results").splitlines() if line.startswith("|"))
     assert [[plain(cell) for cell in line.split("|")[2:-1]] for line in lines] == expected
+    same, _ = study.speed_up(rows["isles"], "adamw")
+    size = f"{muon['isles'].result['parameters']:,}"
+    assert not absent_figures(README, f"1/{muon['isles'].traffic_saving:.0f}", f"{same:.1f}", size)
     shorter = gap(rows["isles-shorter"], rows["alone-shorter"], 0)
-    assert not absent_figures(README, f"1/{rows['isles'].traffic_saving:.0f}")
     assert f"[{shorter}]({MANUAL}#four-workers-on-a-slow-link)" in read(README)
 
 
@@ -120,31 +116,10 @@ def test_the_claims_about_the_slow_link_follow_from_its_runs(study, rows):
     ours, plan = rows["isles"], study.plan()
     assert not absent(
         MANUAL,
-        f"{gain(study, ours, 'adamw')} times sooner than one machine",
-        f"{gap(ours, rows['data-parallel'])} above data parallel's, with 1/{ours.traffic_saving:.0f} of its traffic",
-        f"{gap(rows['isles-shorter'], rows['data-parallel-shorter'])} above data parallel",
+        f"1/{ours.traffic_saving:.0f} of data parallel's traffic",
         f"{gap(rows['isles-shorter'], rows['alone-shorter'], 0)} above one machine",
         f"a median of {median_low(steps for steps, _ in ours.result['intervals'])} steps",
         f"predicted {plan['interval_steps']} steps, {plan['rounds']:.0f} rounds and {plan['seconds']:.0f} s",
-    )
-
-
-def test_the_claims_about_muon_follow_from_its_runs(study, rows):
-    equal, rough, shorter = (gain(study, rows[name], "muon") for name in ("isles", "rough", "isles-shorter"))
-    assert not absent(MANUAL, f"with Muon, the speed-up is {equal}")
-    assert not absent(MANUAL, f"rough fleet has a speed-up of {rough}, and the shorter run {shorter}")
-    assert not absent(METHOD, f"the fleet's loss by {percent(1 - rows['isles-muon'].loss / rows['isles'].loss)}")
-
-
-def test_the_best_fleet_is_compared_with_the_best_single_machine(study, rows):
-    from benchmarks.wan.loss_study import FLEETS
-
-    ratio, bound = max(min(study.speed_up(rows[name], one) for one in FLEETS.values()) for name in FLEETS)
-    assert (ratio, bound) == study.speed_up(rows["isles-muon"], "muon")
-    assert not absent(
-        MANUAL,
-        f"{bound}{ratio:.1f} times as fast as the best single machine",
-        f"{gap(rows['isles-muon'], rows['data-parallel-muon'])} above data parallel with Muon",
     )
 
 
@@ -155,16 +130,16 @@ def test_the_long_runs_tables_and_figures_follow_from_its_runs(long_study):
     assert long_study.base == RECIPE
     for page, lines in ((MANUAL, table(long_study)), (METHOD, search_table(long_study))):
         assert "\n".join(lines) + "\n" in read(page)
-    alone, parallel, ours = long_study.with_best()
-    figures = gain(long_study, ours, "adamw"), gap(ours, parallel).lstrip("-"), gap(ours, alone, 0)
-    headline = plain(section(MANUAL, "A long run on a slow link").split("```")[0])
-    assert [one for one in (*figures, f"1/{ours.traffic_saving:.0f}") if f" {one}" not in headline] == []
+    assert not absent(MANUAL, f"1/{long_study.isles('muon').traffic_saving:.0f} of data parallel's traffic")
 
 
-def test_the_plot_shows_the_published_runs(rows):
+def test_the_plot_shows_the_published_runs(long_study):
+    from benchmarks.wan.long_run import plotted
     from benchmarks.wan.loss_report import LINES, legend_of
 
-    assert not absent("docs/loss-against-time.svg", *(legend_of(name, rows[name]) for name in LINES))
+    legends = [legend_of(name, row) for name, row in plotted(long_study).items() if name in LINES]
+    assert len(legends) == 6
+    assert not absent("docs/loss-against-time.svg", *legends)
 
 
 def test_the_claims_about_the_scorecard_follow_from_its_record():
