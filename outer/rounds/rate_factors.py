@@ -49,7 +49,7 @@ LONG_ROUND_STEPS: Final = 60
 LONG_ROUND_MARGIN: Final = 0.1
 """Five such rounds can span half a run. `far` then counts as at least `near` less this margin."""
 RISE_MAX: Final = 0.3
-"""Largest rise of the boost's logarithm in a round. A long round counts as two."""
+"""Largest rise of the boost's logarithm in a round. In long rounds it grows with their steps, up to twice that."""
 RISE_FROM: Final = 0.1
 RISE_UNTIL: Final = 0.5
 """The boost rises only in this part of the run. The first rounds look straight at any rate."""
@@ -125,7 +125,8 @@ def with_factors(
     brake, boost = (last.brake, last.boost) if last else (1.0, 1.0)
     if cosines is not None:
         brake *= math.exp(min(RELEASE_MAX, cosines.near - BRAKE_COSINE))
-        rise_max = RISE_MAX * (2 if _is_long(recipe) else 1) if RISE_FROM <= progress <= RISE_UNTIL else 0.0
+        length = min(2.0, max(1.0, _steps_of(recipe) / LONG_ROUND_STEPS))
+        rise_max = RISE_MAX * length if RISE_FROM <= progress <= RISE_UNTIL else 0.0
         boost *= math.exp(min(rise_max, BOOST_SPEED * (_persistence(cosines, recipe, norms) - BOOST_COSINE)))
     gain = recipe.learning_rate / (1 - recipe.momentum)
     brake = round(min(1.0, max(BRAKE_MIN, gain**-2, brake)), 3)
@@ -136,14 +137,14 @@ def with_factors(
     return recipe.changed(learning_rate=round(rate, 4), momentum=momentum, brake=brake, boost=boost)
 
 
-def _is_long(recipe: MergeRecord) -> bool:
-    return median_low(one.steps for one in recipe.ingredients) >= LONG_ROUND_STEPS
+def _steps_of(recipe: MergeRecord) -> int:
+    return median_low(one.steps for one in recipe.ingredients)
 
 
 def _persistence(cosines: Cosines, recipe: MergeRecord, norms: Mapping[ContributionId, float | None]) -> float:
     """Return the cosine that the boost follows. An unknown `far` lets it rest."""
     far = BOOST_COSINE if cosines.far is None else cosines.far
-    if _is_long(recipe):
+    if _steps_of(recipe) >= LONG_ROUND_STEPS:
         far = max(far, cosines.near - LONG_ROUND_MARGIN)
     return min(cosines.near, far, 0.0 if _is_dominated(recipe, norms) else 1.0)
 

@@ -126,7 +126,7 @@ def test_long_rounds_need_to_keep_their_direction_only_for_two(start, steps, boo
 
 def test_a_run_with_few_rounds_is_boosted_sooner_and_through_its_momentum(start):
     fragment = start()
-    fragment.rows = [one.changed(steps=60, tokens=TOKENS // 2) for one in fragment.rows]
+    fragment.rows = [one.changed(steps=120, tokens=TOKENS) for one in fragment.rows]
     recipes = fragment.run(persistent, 6)
     gains = [one.learning_rate / (1 - one.momentum) for one in recipes]
     assert gains == pytest.approx([1.05] * 3 + [1.92, 3.05, 3.05], abs=0.01)
