@@ -27,7 +27,7 @@ from benchmarks.quality.training import (
     train,
 )
 from isles.outer.merge import decay
-from isles.outer.rounds import automatic, outer_step
+from isles.outer.rounds import automatic, outer_step, rate_factors
 from isles.proto.rules import lead, round_plan, stragglers
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.tensors import step_scaling
@@ -62,6 +62,7 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
             **_constants(automatic),
             **_constants(decay),
             **_constants(outer_step),
+            **_constants(rate_factors),
             **_constants(lead),
             **_constants(round_plan),
             **_constants(stragglers),
