@@ -76,7 +76,7 @@ class ManifestError(UsageError):
 
 
 class SameBatchesError(UsageError):
-    """A learner trains on the same batches as another."""
+    """A worker trains on the same batches as another."""
 
 
 class StoreLockedError(UsageError):
@@ -114,7 +114,7 @@ class FencedError(RefusedError):
 
 
 class QuarantinedError(RefusedError):
-    """Too many consecutive contributions of this learner were rejected.
+    """Too many consecutive contributions of this worker were rejected.
 
     It can rejoin when the quarantine expires or an operator lifts it.
     """

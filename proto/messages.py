@@ -73,7 +73,7 @@ encoded byte can take 60 bytes in memory, so the 8 MiB size limit alone is not e
 MAP_VALUES: Final = 4
 """Overhead counted for each map, since even an empty one takes the memory of several numbers."""
 ARRAY_VALUES_MAX: Final = 4096
-"""Maximum array length in a header: one entry per learner or fragment."""
+"""Maximum array length in a header: one entry per worker or fragment."""
 MAP_ENTRIES_MAX: Final = 4096
 """Maximum map size in a header: one entry per shard or fragment."""
 
@@ -84,7 +84,7 @@ RELAYS_MAX: Final = 256
 """Maximum relays per broker, with one or two per site."""
 
 METRICS_MAX: Final = 34
-"""Maximum metrics per learner: the loss, the learning rate and 32 of its own. Keeps a heartbeat near 2 kB."""
+"""Maximum metrics per worker: the loss, the learning rate and 32 of its own. Keeps a heartbeat near 2 kB."""
 METRIC_NAME_MAX: Final = 64
 METRIC_VALUE_MAX: Final = 1e38
 """Larger metric values count as infinite, so that sums and float32 consumers cannot overflow."""
@@ -211,7 +211,7 @@ class BlobRef(Part):
 
 
 class Contribution(Part):
-    """Metadata of a learner's delta for one fragment. `blob` refers to the encoded delta."""
+    """Metadata of a worker's delta for one fragment. `blob` refers to the encoded delta."""
 
     id: ContributionId
     base_version: Version
@@ -255,7 +255,7 @@ class KeyInfo(Part):
 
 
 class Row(Part):
-    """Contribution status: the last accepted contribution of one learner to one fragment, and its outcome.
+    """Contribution status: the last accepted contribution of one worker to one fragment, and its outcome.
 
     The store keeps it permanently.
     """
@@ -284,7 +284,7 @@ class MergeInput(Part):
     size_bytes: Count = 0
     """Payload size, needed to fetch it when recomputing the version."""
     scale: NotNegative = 1.0
-    """Factor that makes up for the learner's speed, or for stragglers in the mean. It is applied with `clip`."""
+    """Factor that makes up for the worker's speed, or for stragglers in the mean. It is applied with `clip`."""
     decay: DecayReport = ""
     """The contribution's weight decay, if this version keeps it out of the outer step."""
 
@@ -303,7 +303,7 @@ class Averages(Part):
 
 
 class LearnerStats(Part):
-    """A learner's last merged contribution to a fragment, used as a baseline for outlier detection."""
+    """A worker's last merged contribution to a fragment, used as a baseline for outlier detection."""
 
     learner: Name
     version: Version
@@ -316,7 +316,7 @@ class LearnerStats(Part):
     rate: NotNegative = 0.0
     """Self-reported tokens per second. 0 if unknown."""
     tokens: Count = 0
-    """Total tokens that the learner contributed to this fragment since these statistics began."""
+    """Total tokens that the worker contributed to this fragment since these statistics began."""
     clips: Count = 0
     """Consecutive clipped contributions up to this one, counting those with enough peers to identify an outlier."""
 
@@ -325,9 +325,9 @@ class ScreeningStats(Part):
     """A fragment's outlier detection state. Carried across versions."""
 
     habits: Annotated[tuple[LearnerStats, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
-    """Statistics of the most recently merged learners, sorted by name."""
+    """Statistics of the most recently merged workers, sorted by name."""
     usual_tokens: NotNegative = 0.0
-    """Baseline token total: what a learner at the median rate could have processed since version 0."""
+    """Baseline token total: what a worker at the median rate could have processed since version 0."""
     seen_unix: NotNegative = 0.0
     """The broker's time when this version was planned."""
 
@@ -351,7 +351,7 @@ class MergeRecord(Part):
     momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Momentum of this outer step. None means the one in the settings."""
     interval_steps: Annotated[int, Field(ge=0, le=INTERVAL_STEPS_MAX)] = 0
-    """Sync interval H that learners should use after this version. 0 means the one in the settings."""
+    """Sync interval H that workers should use after this version. 0 means the one in the settings."""
     interval_limit: Annotated[str, Field(max_length=16)] = ""
     """The limit that decided `interval_steps`: `schedule`, `overhead`, `link`, `outer`, `budget` or `cap`."""
     codec: Annotated[str, Field(max_length=16)] = ""
@@ -429,7 +429,7 @@ class Head(Part):
 
 
 class SyncCosts(Part):
-    """A learner's measurements for automatic synchronisation. 0 means unmeasured."""
+    """A worker's measurements for automatic synchronisation. 0 means unmeasured."""
 
     round_trip_seconds: CostSeconds = 0.0
     upload_seconds: CostSeconds = 0.0
@@ -447,10 +447,10 @@ class SyncCosts(Part):
 
 
 class Timing(Part):
-    """How a learner has spent its time since its incarnation began. 0 means unmeasured."""
+    """How a worker has spent its time since its incarnation began. 0 means unmeasured."""
 
     can_wait: bool = False
-    """The learner follows `lead_steps` in ALIVE. One that shares its thread with another does not."""
+    """The worker follows `lead_steps` in ALIVE. One that shares its thread with another does not."""
     step_seconds: Seconds = 0.0
     """Mean time of its recent steps, without the longest."""
     round_seconds: Seconds = 0.0
@@ -480,12 +480,12 @@ class SyncInfo(Part):
     codec: Annotated[str, Field(max_length=16)] = ""
     """The newest automatic choice. Empty if the codecs are fixed."""
     mode: Annotated[str, Field(max_length=16)] = ""
-    """How the learners wait for rounds: `free`, `overlap` or `wait_first`. Empty unless one is training."""
+    """How the workers wait for rounds: `free`, `overlap` or `wait_first`. Empty unless one is training."""
     mode_reason: Annotated[str, Field(max_length=128)] = ""
 
 
 class LearnerInfo(Part):
-    """A learner's state as seen by the broker."""
+    """A worker's state as seen by the broker."""
 
     learner: Name
     region: Name
@@ -499,14 +499,14 @@ class LearnerInfo(Part):
     step_seconds: NotNegative = 0.0
     num_shards: Count = 0
     is_draining: bool = False
-    """The learner has stopped training and is submitting its remaining work, so rounds need not wait for it."""
+    """The worker has stopped training and is submitting its remaining work, so rounds need not wait for it."""
     is_validating: bool = False
     costs: SyncCosts | None = None
     """Both from its last PROGRESS to this broker process."""
     site: NameOrNone = ""
     """Empty unless the run has private data."""
     site_weight: NotNegative = 0.0
-    """Weight of that whole site. 0 if the run weighs learners by their tokens."""
+    """Weight of that whole site. 0 if the run weighs workers by their tokens."""
     scale_max: NotNegative = 0.0
     """From its last PROGRESS to this broker process."""
     is_straggler: bool = False
@@ -573,7 +573,7 @@ class PrivacyReport(Part):
 
 
 class Pace(Part):
-    """The speed to which a learner slows down, so that its site takes no more than its share of the steps."""
+    """The speed to which a worker slows down, so that its site takes no more than its share of the steps."""
 
     step_seconds: Annotated[float, Field(ge=0, le=PACE_SECONDS_MAX)]
     """Time of one step, including the wait."""
@@ -592,7 +592,7 @@ class SiteInfo(Part):
     """Workers that are live or were seen recently."""
     num_live: Count = 0
     intended_share: Share | None = None
-    """The site's part of the weights of all sites. None if the run weighs learners by their tokens."""
+    """The site's part of the weights of all sites. None if the run weighs workers by their tokens."""
     actual_share: Share | None = None
     """The site's part of all merged work, estimated from steps, weights and scales. None before the first version."""
     passes: NotNegative | None = None
@@ -624,7 +624,7 @@ class Totals(Part):
     tokens_merged: NotNegative = 0.0
     """Mean over fragments."""
     tokens_produced: Count = 0
-    """Sum of the learners' token counters at their last PROGRESS, each at least that learner's accepted tokens."""
+    """Sum of the workers' token counters at their last PROGRESS, each at least that worker's accepted tokens."""
     merged: Count = 0
     rejected: Count = 0
     expired: Count = 0
@@ -650,7 +650,7 @@ class WarningInfo(Part):
     name: Annotated[str, Field(max_length=64)]
     """Name of the log event that raised the alert."""
     subject: Annotated[str, Field(max_length=64)] = ""
-    """Affected learner or part of the store. Empty for the whole run."""
+    """Affected worker or part of the store. Empty for the whole run."""
     text: AdviceText
     """Human-readable description and remedy."""
     since_unix: NotNegative
@@ -710,33 +710,33 @@ class RelayInfo(Part):
 
 
 class Workload(Part):
-    """The run's work as the broker counts it for one learner. Tokens are sums over the trained fragments."""
+    """The run's work as the broker counts it for one worker. Tokens are sums over the trained fragments."""
 
     tokens_merged: Count = 0
     """Tokens in the latest versions."""
     tokens_own: Count = 0
-    """Unmerged tokens reported by this learner."""
+    """Unmerged tokens reported by this worker."""
     tokens_peers: Count = 0
-    """Unmerged tokens of the other live learners, except any whose last contribution was rejected."""
+    """Unmerged tokens of the other live workers, except any whose last contribution was rejected."""
     num_peers: Count = 0
-    """Other live learners."""
+    """Other live workers."""
     num_training: Count = 0
-    """Other live learners that are not draining."""
+    """Other live workers that are not draining."""
     cursor_min: Count = 0
-    """Lowest cursor of all data shards once every live learner is draining; 0 until then."""
+    """Lowest cursor of all data shards once every live worker is draining; 0 until then."""
     num_waiting: Count = 0
-    """Other live learners whose last report showed a wait for a round."""
+    """Other live workers whose last report showed a wait for a round."""
     is_due: bool = False
     """`tokens_peers` will soon be merged or lost: no peer has paused, or one that holds some has fallen silent."""
 
 
 class Scaling(Part):
-    """The inputs of step scaling, which are the same for all learners of a run."""
+    """The inputs of step scaling, which are the same for all workers of a run."""
 
     num_learners: NotNegative = 1.0
-    """The effective number of learners, in which each counts by its throughput."""
+    """The effective number of workers, in which each counts by its throughput."""
     peak_rate: NotNegative = 0.0
-    """The highest `peak_rate` that a learner has ever reported."""
+    """The highest `peak_rate` that a worker has ever reported."""
 
 
 class RunState(Part):
@@ -744,9 +744,9 @@ class RunState(Part):
 
     budget: Budget
     is_finished: bool = False
-    """Merged work has spent the budget. Only learners that were live at that moment may still contribute."""
+    """Merged work has spent the budget. Only workers that were live at that moment may still contribute."""
     num_awaited: Count = 0
-    """In a finished run: the learners that have yet to drain."""
+    """In a finished run: the workers that have yet to drain."""
     final_versions: Annotated[tuple[Version, ...], Field(max_length=4096, fail_fast=True)] = ()
     """The last version of every fragment, in order, once the model is final. Empty until then."""
     is_privacy_spent: bool = False
@@ -779,7 +779,7 @@ HOST_MAX: Final = 64
 
 
 class LearnerReport(Part):
-    """A learner's monitoring report. Training never depends on it."""
+    """A worker's monitoring report. Training never depends on it."""
 
     device: Annotated[str, Field(max_length=128)] = ""
     blocked_seconds: NotNegative = 0.0
@@ -793,7 +793,7 @@ class LearnerReport(Part):
 
 
 class Straggler(Part):
-    """Why a learner is so slow that waiting for it lengthens the run."""
+    """Why a worker is so slow that waiting for it lengthens the run."""
 
     cause: Annotated[str, Field(max_length=16)]
     """`steps` or `link`."""
@@ -804,7 +804,7 @@ class Straggler(Part):
 
 
 class LearnerActivity(Part):
-    """The broker's monitoring record of one learner."""
+    """The broker's monitoring record of one worker."""
 
     learner: Name
     region: Name = "local"
@@ -817,9 +817,9 @@ class LearnerActivity(Part):
     straggler: Straggler | None = None
     """Set while it is a straggler, and kept when it leaves."""
     tokens_merged: Count = 0
-    """Summed over the fragments. A broker's crash loses the last seconds of all learners, so use only the shares."""
+    """Summed over the fragments. A broker's crash loses the last seconds of all workers, so use only the shares."""
     num_learners: Count = 1
-    """More for `REGION.others`, which sums the smallest shares of a region's archived learners."""
+    """More for `REGION.others`, which sums the smallest shares of a region's archived workers."""
 
 
 class Sample(Part):
@@ -830,7 +830,7 @@ class Sample(Part):
     """Number of original samples averaged into this one."""
     unix: NotNegative
     seconds: NotNegative = 0.0
-    """Time for which the run has had a broker and live learners."""
+    """Time for which the run has had a broker and live workers."""
     progress: Share = 0.0
     tokens_merged: NotNegative = 0.0
     tokens_produced: Count = 0
@@ -841,7 +841,7 @@ class Sample(Part):
     gauges: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
     """Means of `learners`, `tokens_per_second`, `blocked_fraction`, `trained_seconds` and `waited_seconds`."""
     metrics: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
-    """Means of the learners' metrics."""
+    """Means of the workers' metrics."""
     is_undone: bool = False
     """As in a report."""
 
@@ -1020,9 +1020,9 @@ class Welcome(Message):
     """None until the first worker's INIT provides the initial parameters."""
     heads: Annotated[tuple[Head, ...], Field(max_length=4096, fail_fast=True)] = ()
     rows: Annotated[tuple[Row, ...], Field(max_length=4096, fail_fast=True)] = ()
-    """This learner's contribution status for each fragment."""
+    """This worker's contribution status for each fragment."""
     shards: Cursor = {}
-    """Data shards leased to this learner, with their cursors."""
+    """Data shards leased to this worker, with their cursors."""
     store: Annotated[str, Field(max_length=64)] = ""
     """Random, permanent store ID that distinguishes runs with the same name."""
     learner: NameOrNone = ""
@@ -1061,7 +1061,7 @@ class Initialised(Message):
 
 
 class Progress(Message):
-    """Worker -> broker, every heartbeat: counters since this learner's incarnation began. Renews its leases."""
+    """Worker -> broker, every heartbeat: counters since this worker's incarnation began. Renews its leases."""
 
     tag = 5
     steps: Count = 0
@@ -1069,28 +1069,28 @@ class Progress(Message):
     step_seconds: NotNegative = 0.0
     """Moving average of the inner step time."""
     is_draining: bool = False
-    """The learner has stopped training and is submitting its remaining work. It may resume."""
+    """The worker has stopped training and is submitting its remaining work. It may resume."""
     unmerged: Annotated[tuple[tuple[Version, Count], ...], Field(max_length=4096, fail_fast=True)] = ()
-    """For each trained fragment: the version held, and this learner's tokens that are not in it."""
+    """For each trained fragment: the version held, and this worker's tokens that are not in it."""
     telemetry: LearnerReport | None = None
     costs: SyncCosts | None = None
     is_drained: bool = False
-    """All of the learner's work is settled, and it trains no more unless the budget is raised."""
+    """All of the worker's work is settled, and it trains no more unless the budget is raised."""
     privacy: PrivacyReport | None = None
     is_validating: bool = False
-    """The learner is validating the global model, so a pause in its steps is no cause for an alert."""
+    """The worker is validating the global model, so a pause in its steps is no cause for an alert."""
     offers_validation: bool = False
-    """The learner's loop asks whether a validation is due, or has not begun."""
+    """The worker's loop asks whether a validation is due, or has not begun."""
     unpaced_step_seconds: NotNegative = 0.0
-    """`step_seconds` without the waits for other sites. 0 if the learner takes no part in pacing."""
+    """`step_seconds` without the waits for other sites. 0 if the worker takes no part in pacing."""
     peak_rate: NotNegative = 0.0
-    """The highest learning rate that the learner has used or its scheduler declares, before step scaling."""
+    """The highest learning rate that the worker has used or its scheduler declares, before step scaling."""
     scale_max: NotNegative = 0.0
-    """The largest factor of step scaling that the learner's rate and optimizer allow. 0 if unknown."""
+    """The largest factor of step scaling that the worker's rate and optimizer allow. 0 if unknown."""
     batches_checksum: Count | None = None
     """CRC-32 of the inputs of this incarnation's first steps, unless its data is leased or private."""
     is_not_finite: bool = False
-    """The learner keeps computing NaN or infinity, so its steps yield no work."""
+    """The worker keeps computing NaN or infinity, so its steps yield no work."""
     checkpoint_error: Text = ""
     """Why its last checkpoint could not be written. Empty if it was."""
     examples_repeated: Count = 0
@@ -1103,7 +1103,7 @@ class Progress(Message):
     is_bulk_blocked: bool = False
     """Its bulk port is closed, or its uploads stand still. Behind a relay, the home broker sees no other sign."""
     cut_number: Count = 0
-    """The newest budget cut that the learner has heard of, or 0."""
+    """The newest budget cut that the worker has heard of, or 0."""
     tokens_before_cut: Count = 0
     """`tokens` when it heard of that cut."""
 
@@ -1113,29 +1113,29 @@ class Alive(Message):
 
     tag = 6
     typical_step_seconds: NotNegative = 0.0
-    """Median inner step time of the live learners that reported one. 0 if none did."""
+    """Median inner step time of the live workers that reported one. 0 if none did."""
     has_lost_shards: bool = False
-    """The learner's lease expired and its data shards may have been reassigned. It must request shards again."""
+    """The worker's lease expired and its data shards may have been reassigned. It must request shards again."""
     workload: Workload | None = None
     """Set if PROGRESS had `unmerged`."""
     run_state: RunState | None = None
     """Set once the run exists."""
     validates_for_site: bool = True
-    """False if another worker validates for the learner's site or, with shared data, for the run."""
+    """False if another worker validates for the worker's site or, with shared data, for the run."""
     pace: Pace | None = None
-    """Set while the learner's site is too fast for its share of the steps."""
+    """Set while the worker's site is too fast for its share of the steps."""
     scaling: Scaling | None = None
     """Set for a worker of a run with step scaling."""
     lead_steps: Count = 0
-    """Steps that the learner may take while a contribution is open. 0 for no lead, as in an outage."""
+    """Steps that the worker may take while a contribution is open. 0 for no lead, as in an outage."""
     waits_first: bool = False
-    """The learner takes those steps after its versions have arrived instead."""
+    """The worker takes those steps after its versions have arrived instead."""
     outage_steps: Count | None = None
-    """Steps that the learner may take while its work cannot be merged. 0 for no limit; None keeps the last value."""
+    """Steps that the worker may take while its work cannot be merged. 0 for no limit; None keeps the last value."""
     outage: Annotated[str, Field(max_length=16)] = ""
     """Cause of an outage: no `outer`, too few `learners`, or blocked `transfers`. Empty without an outage."""
     same_batches_as: Text = ""
-    """A live learner that reported the same `batches_checksum` earlier. The receiver must stop."""
+    """A live worker that reported the same `batches_checksum` earlier. The receiver must stop."""
 
 
 class Leave(Message):
@@ -1143,7 +1143,7 @@ class Leave(Message):
 
     tag = 7
     untrained: Annotated[dict[Count, tuple[Count, Count]], Field(max_length=SHARDS_MAX)] = {}
-    """Data shard -> the cursors between which this learner computed only NaN. Others should read that data again."""
+    """Data shard -> the cursors between which this worker computed only NaN. Others should read that data again."""
     is_mismatch: bool = False
     """The worker has found that it does not match the run. It sends no details, since a site's may be private."""
 
@@ -1179,7 +1179,7 @@ class Accepted(Message):
 class Expired(Message):
     """Broker -> worker: the base version is too stale.
 
-    Nothing was stored, and the work stays in the learner's pending delta.
+    Nothing was stored, and the work stays in the worker's pending delta.
     """
 
     tag = 13
@@ -1348,7 +1348,7 @@ class Lease(Message):
     tag = 40
     fragments: Annotated[tuple[FragmentId, ...], Field(max_length=4096, fail_fast=True)]
     num_required: Annotated[int, Field(ge=0, le=LEARNERS_MAX)] = 0
-    """Live learners that the outer requires before merging. Reported in STATUS."""
+    """Live workers that the outer requires before merging. Reported in STATUS."""
     can_share: bool = False
     """The sender divides the fragments with other outers: it gets only its share, and releases those that it omits."""
 
@@ -1371,13 +1371,13 @@ class List(Message):
 
 
 class Listing(Message):
-    """Broker -> outer, read in one transaction: head, pending contributions in sorted id order, learners."""
+    """Broker -> outer, read in one transaction: head, pending contributions in sorted id order, workers."""
 
     tag = 43
     head: VersionInfo
     pending: Annotated[tuple[Contribution, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)]
     learners: Annotated[tuple[LearnerInfo, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)]
-    """Learners relevant to a round. Omits departed learners with nothing pending."""
+    """Workers relevant to a round. Omits departed workers with nothing pending."""
     checkpoint: VersionInfo | None = None
     """Latest version with its full state stored, without its merge record. Later versions are recomputed from it."""
     is_cut_off: bool = False
@@ -1389,7 +1389,7 @@ class Listing(Message):
     checkpoint_wanted: Version = 0
     """A rollback point or the final model needs a checkpoint of this version or a later one."""
     rounds_wanted: Count = 0
-    """Rounds per fragment that the learners wait for. 0 if they do not wait."""
+    """Rounds per fragment that the workers wait for. 0 if they do not wait."""
     waits_first: bool = False
     """They take their steps only after the versions have arrived."""
 
@@ -1401,7 +1401,7 @@ class Rejection(Part):
     reason: Text
     kind: Annotated[str, Field(max_length=32)] = ""
     """Rejection category, or empty if unknown. `books` (invalid metadata), `payload`, `finite`, `norm`, `direction`,
-    `claim` (implausible reported tokens) and `step` count against the learner; `lost` does not.
+    `claim` (implausible reported tokens) and `step` count against the worker; `lost` does not.
     """
 
 
@@ -1585,7 +1585,7 @@ class Status(Versioned):
     limits: Limits | None = None
     store: StoreInfo | None = None
     num_required: Count = 0
-    """Live learners that the outer requires before merging. 0 means no minimum."""
+    """Live workers that the outer requires before merging. 0 means no minimum."""
     relays: Annotated[tuple[RelayInfo, ...], Field(max_length=RELAYS_MAX, fail_fast=True)] = ()
     """Relays seen since the broker started, sorted by name."""
     run_record: RunRecord | None = None
@@ -1631,7 +1631,7 @@ class Status(Versioned):
 
     @property
     def num_learners(self) -> int:
-        """The learners that the run has had. Only the telemetry counts the archived ones."""
+        """The workers that the run has had. Only the telemetry counts the archived ones."""
         recorded = self.telemetry.learners if self.telemetry else ()
         return max(len(self.learners), sum(one.num_learners for one in recorded))
 
@@ -1649,7 +1649,7 @@ class Status(Versioned):
 
 
 class Pardon(Message):
-    """Operator -> broker: end a learner's quarantine. Answered by DONE, even if it was not quarantined."""
+    """Operator -> broker: end a worker's quarantine. Answered by DONE, even if it was not quarantined."""
 
     tag = 56
     learner: Name
@@ -1736,7 +1736,7 @@ class RelayAlive(Message):
 class Hint(Message):
     """Broker -> all clients, events channel: a best-effort notification. Interested clients request the details.
 
-    contribution: a contribution to `fragment` is pending on head `version` (a sync request for learners)
+    contribution: a contribution to `fragment` is pending on head `version` (a sync request for workers)
     version: `version` is the new head of `fragment`
     settled: a contribution to `fragment` was rejected
     initialised: the run record was created
@@ -1768,7 +1768,7 @@ ErrorCode = Literal[
     "manifest",  # the model does not match the run's
     "settings",  # an explicitly set setting differs from the run's
     "denied",  # the client's key does not authorise the request
-    "quarantined",  # too many contributions of this learner were rejected in a row
+    "quarantined",  # too many contributions of this worker were rejected in a row
     "retired",  # a relayed message comes from an incarnation that has been replaced
     "internal",  # internal broker error
 ]
@@ -1784,7 +1784,7 @@ class Error(Versioned):
     code: ErrorCode
     text: AdviceText
     is_harmless: bool = False
-    """The request was a late copy, as from a relay that its learner bypassed in an outage. Nothing is lost."""
+    """The request was a late copy, as from a relay that its worker bypassed in an outage. Nothing is lost."""
 
 
 MESSAGES: Final[dict[int, type[Message]]] = {

@@ -228,7 +228,7 @@ def _authorise_id(
 def _holder_error(hello: Hello, key_name: str, holder: Holder) -> Error | None:
     """Return an error if the key may not use an existing learner ID."""
     if holder.key_name not in ("", key_name):
-        text = f"Learner {hello.id} belongs to another key, not {key_name}. Choose another id."
+        text = f"Worker {hello.id} belongs to another key, not {key_name}. Choose another id."
         return Error(code="denied", text=text)
     if holder.rejoin_digest and not hmac.compare_digest(hash_token(hello.rejoin), holder.rejoin_digest):
         text = (
@@ -245,13 +245,13 @@ def _capacity_error(key_name: str, learners: LearnerRegistry, learners_per_key_m
     hours = ARCHIVE_SECONDS / 3600
     if learners.num_active >= LEARNERS_MAX:
         text = (
-            f"Learner limit reached: {LEARNERS_MAX} learners are live, were seen within {hours:g} h, or have pending "
+            f"Worker limit reached: {LEARNERS_MAX} workers are live, were seen within {hours:g} h, or have pending "
             "work. Reuse their ids or wait until some have been absent for longer."
         )
         return Error(code="denied", text=text)
     if key_name and learners.num_active_of(key_name) >= learners_per_key_max:
         text = (
-            f"Learner limit reached: {learners_per_key_max} learners of the key {key_name} are live, were seen "
+            f"Worker limit reached: {learners_per_key_max} workers of the key {key_name} are live, were seen "
             f"within {hours:g} h, or have pending work (broker.learners_per_key_max). Keep the workers' checkpoint "
             "folders so that they reuse their ids, or raise the limit."
         )

@@ -368,7 +368,7 @@ def commit(
 def _commit_error(message: Commit, num_since: int) -> Error | None:
     learners = [ingredient.id.learner for ingredient in message.recipe.ingredients]
     if not learners or len(set(learners)) != len(learners):
-        text = f"COMMIT: a version is made from contributions of distinct learners, not of {learners[:8]}"
+        text = f"COMMIT: a version is made from contributions of distinct workers, not of {learners[:8]}"
         return Error(code="broken-rule", text=text)
     if any(ingredient.id.fragment != message.fragment for ingredient in message.recipe.ingredients):
         text = f"COMMIT: a contribution to another fragment cannot be in a version of fragment {message.fragment}"

@@ -135,7 +135,7 @@ class Alerts:
         logs = self._end_others(name, "learner.resumed", stalled, live)
         for learner, seconds in stalled.items():
             alert = Alert(
-                f"Learner {learner} sends heartbeats but takes no steps, so rounds go on without it until it steps "
+                f"Worker {learner} sends heartbeats but takes no steps, so rounds go on without it until it steps "
                 "again.",
                 "If it hangs, check its device and data loader, and restart it. Before a planned pause, call "
                 "Learner.flush().",
@@ -149,7 +149,7 @@ class Alerts:
         logs = self._end_others(name, "learner.recovered", learners, training)
         for learner in sorted(learners):
             alert = Alert(
-                f"Learner {learner} keeps computing NaN or infinity, so rounds go on without it.",
+                f"Worker {learner} keeps computing NaN or infinity, so rounds go on without it.",
                 "If the others train well, check its device. Otherwise lower the learning rate ("
                 + advised("change", "--learning-rate")
                 + ", or in your script), or check the data.",
@@ -163,7 +163,7 @@ class Alerts:
         logs = self._end_others(name, "checkpoint.recovered", errors, training)
         for learner, error in errors.items():
             alert = Alert(
-                f"Learner {learner} cannot write its checkpoint, so a restart would lose its recent work.",
+                f"Worker {learner} cannot write its checkpoint, so a restart would lose its recent work.",
                 f"Free space in its checkpoint folder, or check that disk. The error: {error:.300}",
             )
             logs += self._begin(name, learner, alert, unix, learner=learner)
@@ -177,9 +177,9 @@ class Alerts:
         logs = self._end_others(name, "learner.unblocked", blocked, live)
         for learner, direction in blocked.items():
             reason = needed_by.get(learner)
-            effect = f"The run needs it because of {reason}" if reason else "Any other learners make up for it"
+            effect = f"The run needs it because of {reason}" if reason else "Any other workers make up for it"
             alert = Alert(
-                f"Learner {learner} sends heartbeats, but its {direction} do not move, so its work is not merged.",
+                f"Worker {learner} sends heartbeats, but its {direction} do not move, so its work is not merged.",
                 f"{effect}. Check its bulk connection (the broker's second port), or its relay's, with "
                 + advised("doctor")
                 + ".",
@@ -266,7 +266,7 @@ class Alerts:
             )
             alert = Alert(
                 f"Many rounds have one participant, the last only {learner} although {few_names(others)} also trained.",
-                f"Slower learners miss the grace window, and their work goes into later rounds; {remedy}.",
+                f"Slower workers miss the grace window, and their work goes into later rounds; {remedy}.",
             )
             return self._begin(name, "", alert, unix, **where, learner=learner, num_others=len(others))
         self._num_shared += 1
@@ -295,11 +295,11 @@ class Alerts:
             )
         elif idle := set(live) - set(learners):
             cause = f"{few_names(idle)} joined but took no steps"
-            remedy = "Their logs say why: they may be starting, or the data may have too few parts for all learners."
+            remedy = "Their logs say why: they may be starting, or the data may have too few parts for all workers."
         else:
-            cause = "no other learner trains"
-            remedy = "If you expect other learners, check the broker address that they use."
-        problem = f"Learner {self._only} was the only contributor in the last {ALONE_CYCLES} cycles: {cause}."
+            cause = "no other worker trains"
+            remedy = "If you expect other workers, check the broker address that they use."
+        problem = f"Worker {self._only} was the only contributor in the last {ALONE_CYCLES} cycles: {cause}."
         alert = Alert(problem, remedy)
         begun = self._update(name, self._only, alert, unix, learner=self._only, num_cycles=ALONE_CYCLES)
         return begun if others else [replace(entry, level="info") for entry in begun]  # one worker may be the plan
@@ -317,7 +317,7 @@ class Alerts:
             return []
         shorter = "" if AUTO_INTERVAL in features else "with a smaller sync.interval_steps or "
         alert = Alert(
-            f"The last {EXPIRED_IN_A_ROW} contributions of learner {name.learner} all came too late: its steps or its "
+            f"The last {EXPIRED_IN_A_ROW} contributions of worker {name.learner} all came too late: its steps or its "
             "link are too slow for sync.max_staleness.",
             f"Raise that limit, or contribute more often {shorter}with sync.has_dynamic_interval.",
         )
@@ -336,7 +336,7 @@ class Alerts:
             self._copies.discard(learner)
         elif self._batches.get(learner) != checksum:
             if first := next((name for name, other in self._batches.items() if other == checksum), ""):
-                text = f"Learner {learner} is stopped, because it trains on the same batches as {first}."
+                text = f"Worker {learner} is stopped, because it trains on the same batches as {first}."
                 is_new = learner not in self._copies
                 self._copies.add(learner)
                 return first, [log("warning", "batches.duplicated", learners=[first, learner], text=text)] * is_new

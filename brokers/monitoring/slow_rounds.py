@@ -61,7 +61,7 @@ def cause_text(cause: str, seconds: float) -> str:
 
 
 def straggler_text(learner: str, straggler: Straggler) -> str:
-    text = f"Learner {learner} has {cause_text(straggler.cause, straggler.seconds)}."
+    text = f"Worker {learner} has {cause_text(straggler.cause, straggler.seconds)}."
     if straggler.needed_by:
         return f"{text} Rounds wait for it because of {straggler.needed_by}."
     return f"{text} Rounds go on without it, and its work is merged when it arrives."

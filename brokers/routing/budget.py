@@ -188,7 +188,7 @@ def _move_cooldown(state: State, learner: str, tokens: int) -> list[Log]:
     cooldown.cut_number = new.budget_cuts[-1].number
     cooldown.save(state.index)
     state.extend_run(new)
-    text = f"Learner {learner} has work from before the cooldown, which now ends at {new.budget.amount:,} tokens."
+    text = f"Worker {learner} has work from before the cooldown, which now ends at {new.budget.amount:,} tokens."
     changes = {"run.tokens": [record.budget.amount, new.budget.amount]}
     return [log("info", "run.changed", settings_epoch=len(record.past_sync), changes=changes, text=text)]
 

@@ -106,7 +106,7 @@ def _alert(state: State, learner: str, streak: QuarantineState | None) -> Alert:
     streak = streak or QuarantineState()
     minutes = (state.quarantined[learner] - state.unix) / 60
     return Alert(
-        f"Too many consecutive contributions of learner {learner} were rejected (last reason: "
+        f"Too many consecutive contributions of worker {learner} were rejected (last reason: "
         f"{streak.reason[:REASON_MAX]}).",
         f"Fix its training or data, then restart it in {minutes:.0f} min or after an operator runs "
         + advised("unquarantine", learner)
@@ -117,7 +117,7 @@ def _alert(state: State, learner: str, streak: QuarantineState | None) -> Alert:
 def handle_unquarantine(state: State, session: Session, arrival: MessageArrived, message: Pardon) -> list[Instruction]:
     """Handle PARDON: end a quarantine and reset the rejection streak."""
     if state.index.quarantine_state(message.learner) is None:
-        text = f"This run has no learner {message.learner}. See " + advised("status") + " for the learner ids."
+        text = f"This run has no worker {message.learner}. See " + advised("status") + " for the worker IDs."
         return respond(arrival, Error(code="not-found", text=text))
     state.index.put_quarantine_state(message.learner, QuarantineState())
     if state.quarantined.pop(message.learner, None) is None:

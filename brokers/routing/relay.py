@@ -50,7 +50,7 @@ def offer_error(state: State, offer: Offer) -> Error | None:
     name, membership = offer.contribution.id, state.membership
     holder = membership.holder(name.learner)
     if holder is None:
-        text = f"Contribution {name} is from a learner that this run has never seen."
+        text = f"Contribution {name} is from a worker that this run has never seen."
         return Error(code="broken-rule", text=text)
     if state.access.allowed is not None:
         signer = state.access.signer(offer.proof, "worker", offer_words(offer, state.store))
@@ -60,7 +60,7 @@ def offer_error(state: State, offer: Offer) -> Error | None:
         if isinstance(signer, str):
             return Error(code="broken-rule", text=f"Contribution {name} was relayed, but {signer}.")
         if signer.name != holder.key_name:
-            text = f"contribution {name} was made with the key {signer.name}, and its learner belongs to another key"
+            text = f"contribution {name} was made with the key {signer.name}, and its worker belongs to another key"
             return Error(code="broken-rule", text=text)
     if not membership.is_current(name.learner, name.incarnation):
         return _retired(name)
@@ -73,7 +73,7 @@ def for_offerer(role: Role, name: ContributionId, answer: Message) -> Message:
 
 
 def _retired(name: ContributionId) -> Error:
-    text = f"Contribution {name} is not from its learner's current incarnation."
+    text = f"Contribution {name} is not from its worker's current incarnation."
     return Error(code="retired", text=text)
 
 

@@ -39,7 +39,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Run {{ $labels.run }} has {{ $value }} {{ $labels.state }} learner(s) in {{ $labels.region }}. Check their logs."
+          summary: "Run {{ $labels.run }} has {{ $value }} {{ $labels.state }} worker(s) in {{ $labels.region }}. Check their logs."
 
       # The cause is not a label of these two alerts, because a change of its wording would restart `for`.
       - alert: IslesStoreUnavailable

@@ -78,7 +78,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, run: bad, region: eu, state: silent}
             exp_annotations:
-              summary: Run bad has 2 silent learner(s) in eu. Check their logs.
+              summary: Run bad has 2 silent worker(s) in eu. Check their logs.
 
   - name: a warning has no rule of its own
     interval: 1m

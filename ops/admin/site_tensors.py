@@ -49,4 +49,4 @@ def write_local_tensors(rescue: Rescue, output: Path) -> Iterator[str]:
                 change_mode(partial, 0o600)
         except (OSError, SafetensorError) as error:
             raise UsageError(f"{path} cannot be written: {error}. Keep the checkpoint folder.") from error
-        yield f"wrote the local tensors of learner {learner} to {path}. Keep it at that site, and load both files."
+        yield f"wrote the local tensors of worker {learner} to {path}. Keep it at that site, and load both files."

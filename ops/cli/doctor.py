@@ -78,7 +78,7 @@ def build(name: str) -> click.Command:
         compares versions, and checks memory and disk space here and at the broker's store. Checks that depend on a
         failed one are skipped. For a ws:// or wss:// address, it checks the proxy, the server, TLS and the upgrade.
 
-        With --device it needs no broker: it runs a learner's copies between GPU and host, and verifies every value.
+        With --device it needs no broker: it runs a worker's copies between GPU and host, and verifies every value.
         It then tries Triton, and trains a tiny model with a forked DataLoader, in each precision, in 4 bits, through a
         kill, and on two ranks if there are two GPUs. That takes a few minutes.
 

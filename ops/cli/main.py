@@ -11,7 +11,7 @@ A failed command prints a one-line error to standard error. The exit codes are:
     6    the broker's store failed or is damaged
     7    the broker's disk is full
     8    a running broker pruned versions during a replay
-    9    this learner is quarantined
+    9    this worker is quarantined
     10   out of memory
     11   all ranks of this worker must restart
     12   this worker was without a broker for too long

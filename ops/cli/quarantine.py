@@ -38,9 +38,9 @@ def build(name: str) -> click.Command:
         from isles.proto.run.ids import is_name
 
         if not is_name(learner):
-            raise UsageError(f"{learner!r:.80} is not a valid learner ID. {advised('status')} lists the learners.")
+            raise UsageError(f"{learner!r:.80} is not a valid worker ID. {advised('status')} lists the workers.")
         end_quarantine(find_endpoint(broker, key, run_dir), learner, timeout)
-        click.echo(f"learner {learner} is no longer quarantined; restart its worker if it has exited")
+        click.echo(f"worker {learner} is no longer quarantined; restart it if it has exited")
         return 0
 
     unquarantine.params.insert(2, key_option())

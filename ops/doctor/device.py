@@ -168,7 +168,7 @@ def _check_capture(device: torch.device) -> list[Finding]:
                 trial.thread.submit(read, found).result(WAIT_SECONDS)
             graph.replay()
         except RuntimeError as error:
-            advice = "capture graphs before the learner starts, or set worker.device_copies to blocking"
+            advice = "capture graphs before the Learner starts, or set worker.device_copies to blocking"
             return [Finding("graph capture", "warning", str(error).partition("\n")[0], advice)]
     if counter.item() != 1 or not torch.equal(found, expected):
         return [Finding("graph capture", "wrong", "a copy during a capture gave wrong values", USE_BLOCKING)]

@@ -145,7 +145,7 @@ def judge_answer(measured: LinkMeasurements, timeout_seconds: float, *, is_relay
         return [Finding("answer", "wrong", f"the broker answers, but refuses this client: {measured.refusal}")]
     status = measured.status
     live = sum(learner.is_live for learner in status.learners)
-    learners = f"{live} of {counted(len(status.learners), 'learner')} live"
+    learners = f"{live} of {counted(len(status.learners), 'worker')} live"
     what = f"run {status.run}, {learners}" if status.run else "no run yet: the first worker starts one"
     return [Finding("answer", "ok", f"{what}; the broker has been up for {seconds_text(status.uptime_seconds)}")]
 

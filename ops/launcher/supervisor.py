@@ -380,7 +380,7 @@ class Supervisor:
         """Say why the run waits, whenever the reason changes."""
         before, self._awaited_learner = self._awaited_learner, self._policy.awaited_learner
         if self._awaited_learner not in ("", before):
-            text = f"no learner is live: waiting for {self._awaited_learner}; the stall timer is paused"
+            text = f"no worker is live: waiting for {self._awaited_learner}; the stall timer is paused"
             self._logger.info("run.waiting", text=text)
             self._view.note(self._clock.now(), text)
 

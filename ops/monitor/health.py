@@ -94,7 +94,7 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     if findings and findings[0].level != "info":
         return Health("critical" if blockers else "warning", findings[0].text, findings)
     working = [region.num_working for region in view.regions if region.num_working]
-    where = f"{counted(sum(working), 'learner')} in {counted(len(working), 'region')}"
+    where = f"{counted(sum(working), 'worker')} in {counted(len(working), 'region')}"
     return Health("healthy", f"Training on {where}.", findings)
 
 
@@ -169,7 +169,7 @@ def _num_working(view: RunView, status: Status) -> int:
 
 def _missing_required(view: RunView, status: Status) -> Iterator[Finding]:
     if (working := _num_working(view, status)) < status.num_required:
-        text = f"Rounds wait: {working} of {status.num_required} required learners are live."
+        text = f"Rounds wait: {working} of {status.num_required} required workers are live."
         yield Finding("learners.missing", "critical", text, "Start more workers, or lower outer.require_learners.")
 
 
@@ -180,13 +180,13 @@ def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
             "Start workers, with `isles worker` or `docker compose up --detach`. If they are running, check their "
             f"logs and run {advised('doctor')} on their machines."
         )
-        yield Finding("learners.missing", "critical", "No learner is training.", remedy)
+        yield Finding("learners.missing", "critical", "No worker is training.", remedy)
     left = {lease.fragment: lease.expires_seconds for lease in status.leases}
     # A released lease has exactly 0 s left. That is normal while outers hand fragments to each other.
     expired = [fragment for fragment, seconds in left.items() if seconds < -TAKEOVER_SECONDS]
     if expired or not any(left.values()):
         which = f" {len(expired)} of the {len(left)} fragments" if 0 < len(expired) < len(left) else ""
-        remedy = f"Start {advised('outer')}, or check its log. Learners keep their work until it is merged."
+        remedy = f"Start {advised('outer')}, or check its log. Workers keep their work until it is merged."
         yield Finding("outer.missing", "critical", f"No outer is merging{which}.", remedy)
 
 
@@ -241,10 +241,10 @@ def _silent_learners(view: RunView) -> Iterator[Finding]:
     num_working = sum(region.num_working for region in view.regions)
     num_before = math.ceil(max([*earlier[-1:], *later], default=num_working + len(silent)))  # the points are means
     if num_working > SHRUNK_FRACTION * num_before:
-        yield Finding("learner.silent", "info", text, "The other learners go on.", names, since)
+        yield Finding("learner.silent", "info", text, "The other workers go on.", names, since)
     else:
         remedy = (
-            "Any other learners go on. If you have removed it, do nothing: this alert ends by itself. Otherwise check "
+            "Any other workers go on. If you have removed it, do nothing: this alert ends by itself. Otherwise check "
             "the machine and its link, and restart the worker."
         )
         yield Finding("learner.silent", "warning", text, remedy, names, since)
@@ -290,6 +290,6 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
         yield replace(finding, level="info") if is_expected else finding
 
 
-def _few(names: Sequence[str], noun: str = "learner") -> str:
+def _few(names: Sequence[str], noun: str = "worker") -> str:
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return f"{noun}{'s' if len(names) > 1 else ''} {', '.join(names[:3])}{more}"

@@ -137,7 +137,7 @@ class RunSource:
                 break
         if (silent := time.monotonic() - link.poller.answered_at) >= UNREACHABLE_SECONDS:
             text = f"The broker at {link.endpoint.address} has not answered for {seconds_text(silent)}."
-            remedy = f"Check that it is running, or run {advised('doctor')}. Learners keep their work until it is back."
+            remedy = f"Check that it is running, or run {advised('doctor')}. Workers keep their work until it is back."
             health = self.view.health if self.view.health.verdict == "finished" else unreachable(text, remedy)
             self._publish(replace(self.view, health=health, is_live=False, eta_seconds=None))
 

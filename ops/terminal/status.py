@@ -53,7 +53,7 @@ ENDED_SHOWN: Final = 16
 """Rows for the learners that vanished last: `VANISHED_SHOWN` beside live ones, and `ENDED_SHOWN` if none is left."""
 COLUMNS: Final[dict[str, Callable[[LearnerView], str]]] = {
     "region": lambda one: one.region,
-    "learner": lambda one: one.learner,
+    "worker": lambda one: one.learner,
     "state": lambda one: one.state,
     "host": lambda one: one.host,
     "device": lambda one: one.device,
@@ -70,7 +70,7 @@ COLUMNS: Final[dict[str, Callable[[LearnerView], str]]] = {
     "waiting": lambda one: _known(one.waiting_fraction, percent),
     "contributed": lambda one: _known(one.last_contribution_seconds, seconds_text),
 }
-NAME_COLUMNS: Final = ("region", "learner", "state")
+NAME_COLUMNS: Final = ("region", "worker", "state")
 SCREEN_COLUMNS: Final = (
     "tokens/s",
     "loss",
@@ -102,9 +102,9 @@ def render(view: RunView) -> list[RenderableType]:
         parts.append(_not_shown(folded).append("; --json lists them"))
     if reporting := [learner for learner in learners if learner.device]:
         figures = ("loss", "lr", "merged", "waiting", "blocked", "contributed")
-        parts.append(_learner_table(reporting, ("learner", "device"), figures))
+        parts.append(_learner_table(reporting, ("worker", "device"), figures))
     if located := [learner for learner in learners if learner.host]:  # at 80 columns, no other table has room
-        parts.append(_learner_table(located, ("learner", "host"), ()))
+        parts.append(_learner_table(located, ("worker", "host"), ()))
     shares = describe_shares(view.workers, shown={one.learner for one in reporting})
     parts += [_plain(_part_text(part)) for part in shares]
     if relays := [relay for region in view.regions for relay in region.relays]:
@@ -201,9 +201,9 @@ def _progress(view: RunView) -> str:
 
 
 def _totals(view: RunView, status: Status) -> Text:
-    totals, learners = status.totals, counted(status.num_learners, "learner")
+    totals, learners = status.totals, counted(status.num_learners, "worker")
     if view.is_live and not status.has_ended:
-        expected = counted(sum(map(view.expects, view.learners)), "learner")
+        expected = counted(sum(map(view.expects, view.learners)), "worker")
         learners = f"{sum(region.num_working for region in view.regions)} of {expected} working"
     uptime = f", broker up for {seconds_text(status.uptime_seconds)}" if view.is_live else ""
     if status.store is not None and status.store.num_standbys is not None:
@@ -239,7 +239,7 @@ def _metric_lines(view: RunView) -> list[Text]:
     lines += map(_part_text, parts)
     if scales := history.metrics.get(SCALE_METRIC):
         lines.append(
-            f"{'step scaling':<16}{scales[-1].value:.1f} times the learning rate (automatic, for several learners)"
+            f"{'step scaling':<16}{scales[-1].value:.1f} times the learning rate (automatic, for several workers)"
         )
     for name, last, series in (
         ("training loss", view.train_loss, history.train_loss),

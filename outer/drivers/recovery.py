@@ -218,7 +218,7 @@ class RecoveryDriver:
         assert instruction.info.recipe is not None
         learner = instruction.info.recipe.ingredients[index].id.learner
         return (
-            f"the contribution of learner {learner} to version {instruction.info.version} of fragment {self._fragment}"
+            f"the contribution of worker {learner} to version {instruction.info.version} of fragment {self._fragment}"
         )
 
     # -------------------------------------------------------------------------------------------------------------- end

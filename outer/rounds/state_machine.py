@@ -375,7 +375,7 @@ class RoundStateMachine:
         is_implied = self.sync.bounded_influence and required == LEARNERS_MIN
         setting = "sync.bounded_influence" if is_implied else "outer.require_learners"
         text = (
-            f"{live} of {required} required learners are live ({setting}). Merging is paused "
+            f"{live} of {required} required workers are live ({setting}). Merging is paused "
             "until the others join. Submitted contributions remain in the store"
         )
         return [Log("warning", "learners.missing", {"live": live, "required": required, "text": text})]

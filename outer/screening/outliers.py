@@ -139,7 +139,7 @@ EMPTY_STATS: Final = ScreeningStats()
 
 def reason_of(contribution_id: ContributionId, fault: str) -> str:
     """Format a rejection message for the learner and the log."""
-    return f"learner {contribution_id.learner}, fragment {contribution_id.fragment}: {fault}"[:REASON_CHARACTERS_MAX]
+    return f"worker {contribution_id.learner}, fragment {contribution_id.fragment}: {fault}"[:REASON_CHARACTERS_MAX]
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,7 +266,7 @@ def _check_reported_tokens(
     if not tokens_max or tokens <= tokens_max:
         return None
     text = (
-        f"its {one.contribution.tokens} reported tokens bring the learner's total for this fragment to "
+        f"its {one.contribution.tokens} reported tokens bring the worker's total for this fragment to "
         f"{tokens}; the limit is {tokens_max:.4g}, at {limits.max_token_rate_ratio:g} times the median throughput "
         "(outer.max_token_rate_ratio)"
     )

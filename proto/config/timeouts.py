@@ -93,11 +93,11 @@ RELATIONS: Final[tuple[Relation, ...]] = (
     Relation(
         "broker.learner_lease_seconds",
         "broker.heartbeat_seconds",
-        "one lost heartbeat could expire a healthy learner",
+        "one lost heartbeat could expire a healthy worker",
         factor=3,
     ),
     Relation(
-        "broker.session_idle_seconds", "broker.learner_lease_seconds", "a session could end before its learner's lease"
+        "broker.session_idle_seconds", "broker.learner_lease_seconds", "a session could end before its worker's lease"
     ),
     Relation(
         "broker.session_idle_seconds", "broker.outer_lease_seconds", "a session could end before its outer's lease"
@@ -198,7 +198,7 @@ def grace_window_warning(sync: SyncSettings) -> str:
     stated = " and ".join(f"sync.{name} = {getattr(sync, name):g}" for name in names)
     remedy = "raise it" if len(names) == 1 else "raise the first to 2 or more"
     return (
-        f"With {stated}, the grace window is shorter than one inner step, so learners answer sync requests too late "
+        f"With {stated}, the grace window is shorter than one inner step, so workers answer sync requests too late "
         f"and trigger many extra rounds: {remedy}, or switch sync.sync_requests off"
     )
 

@@ -23,7 +23,7 @@ FRAGMENTS_MAX: Final = 4096
 """Maximum fragments per run. The published runs use 24."""
 
 Name = Annotated[str, StringConstraints(pattern=NAME_PATTERN)]
-"""Name of a run, learner, outer or region."""
+"""Name of a run, worker, outer or region."""
 
 NameOrNone = Annotated[str, StringConstraints(pattern=rf"^$|{NAME_PATTERN}")]
 """A name, or empty if not yet assigned."""

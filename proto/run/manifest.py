@@ -306,7 +306,7 @@ class Manifest:
             if ours.values_digest != theirs.values_digest:
                 return (
                     f"the frozen tensor {name!r} has different values in the two models. Frozen tensors are never "
-                    "sent: load the same values on every learner, or register a computed table as a buffer. If the "
+                    "sent: load the same values on every worker, or register a computed table as a buffer. If the "
                     "script computes weights, as PiSSA does, save the prepared model once and copy it"
                 )
         for name in sorted(self.aliases.keys() | other.aliases.keys()):

@@ -506,7 +506,7 @@ FINGERPRINT_CHARACTERS_MAX: Final = 128
 """Room for the fields of a data set's row, and for a digest with a few words."""
 _FingerprintText = Annotated[str, Field(max_length=FINGERPRINT_CHARACTERS_MAX)]
 Fingerprints = Annotated[dict[_FingerprintText, _FingerprintText], Field(max_length=FINGERPRINTS_MAX)]
-"""Values by name that learners must share. Only names that both sides state are compared."""
+"""Values by name that workers must share. Only names that both sides state are compared."""
 
 
 class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
@@ -552,7 +552,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     None if patience counts validations instead.
     """
     fingerprints: Fingerprints = {}
-    """The first learner's LoRA scale and token IDs, where it could see them, and a script's `Hello.fingerprints`."""
+    """The first worker's LoRA scale and token IDs, where it could see them, and a script's `Hello.fingerprints`."""
     budget_cuts: BudgetCuts = ()
     """The lowerings of the budget, oldest first. A new one drops those that no longer shape the schedule."""
     frozen_sketches: Annotated[str, StringConstraints(max_length=MANIFEST_CHARACTERS_MAX)] = ""

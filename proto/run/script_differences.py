@@ -41,7 +41,7 @@ def script_alert(record: RunRecord, learner: str, own: Mapping[str, str]) -> Ale
         return None
     values = printable("; ".join(f"its {key} is {own[key]}, not {first[key]}" for key in keys))
     return Alert(
-        f"The script of learner {learner} differs from the one that started the run: {values}.",
+        f"The script of worker {learner} differs from the one that started the run: {values}.",
         f"Unless that is meant, {', and '.join(REMEDIES[key] for key in keys)}.",
     )
 

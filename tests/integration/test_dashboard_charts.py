@@ -211,7 +211,7 @@ def test_printing_draws_the_charts_that_are_off_screen(show):
 
 def test_a_phone_shows_the_shares_of_a_finished_run(show):
     page = show(week_of_a_fleet(), (390, 700))
-    assert page.texts("#learners thead th") == ["Learner", "State", "Tokens/s", "Merged share"]
+    assert page.texts("#learners thead th") == ["Worker", "State", "Tokens/s", "Merged share"]
     for box in ("document.documentElement", "document.querySelector('#learners').parentNode"):
         assert page.run(f"return {box}.scrollWidth <= {box}.clientWidth"), box
     assert page.find("h1").size["height"] < 30

@@ -180,8 +180,8 @@ def test_operator_releases_a_learner_from_the_command_line(
     assert isles(["unquarantine", "us-1", *endpoint, str(broker.key("admin"))]) == 0
     assert "us-1 is no longer quarantined" in capsys.readouterr().out
     for arguments, code, words in (
-        (["nobody", *endpoint, str(broker.key("admin"))], 2, "no learner nobody"),
-        (["../x", *endpoint, str(broker.key("admin"))], 2, "not a valid learner ID"),
+        (["nobody", *endpoint, str(broker.key("admin"))], 2, "no worker nobody"),
+        (["../x", *endpoint, str(broker.key("admin"))], 2, "not a valid worker ID"),
         (["us-1", *endpoint, str(broker.key("us-1"))], RefusedError.exit_code, "has the role worker"),
     ):
         assert isles(["unquarantine", *arguments]) == code

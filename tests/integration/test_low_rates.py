@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
         ("table", 192, (2, 32), None, 1.4),
         pytest.param("table", 1280, (2, 8, 32), None, 1.4, marks=pytest.mark.soak),
         pytest.param("converged", 1280, (2, 8), None, 1.4, marks=pytest.mark.soak),
-        pytest.param("converged", 1280, (32,), 0, 1.5, marks=pytest.mark.soak, id="known miss with 32 learners"),
+        pytest.param("converged", 1280, (32,), 0, 1.5, marks=pytest.mark.soak, id="known miss with 32 workers"),
         pytest.param("converged", 1280, (32,), None, 1.7, marks=pytest.mark.soak, id="larger miss if they wait"),
     ],
 )

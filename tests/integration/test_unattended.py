@@ -148,7 +148,7 @@ def test_a_detached_run_outlasts_its_learners_in_flat_memory(detached, tmp_path,
                 print(4 * learners.version, "rounds, MB:", samples[-1], "logs", folder_bytes(folder.logs) // 10**6)
         launcher_log.read()
 
-    until(lambda: any(line["event"] == "run.waiting" for line in launcher_log.read()), "the last learner to vanish")
+    until(lambda: any(line["event"] == "run.waiting" for line in launcher_log.read()), "the last worker to vanish")
     stalled_at = folder.read_state().wall_seconds + STATE_SECONDS + STALL_SECONDS
     commands = {
         "check": peak_megabytes(folder, "check", "run"),

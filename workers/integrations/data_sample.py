@@ -51,17 +51,17 @@ def compare_samples(first: Mapping[str, str], own: Mapping[str, str], loader: Da
             parts = [key for key in parts if reading.get(key, own[key]) == own[key]]
     if not parts:
         return False, ""
-    text = f"This learner's training data differs from that of the run's first learner in: {', '.join(parts)}. "
+    text = f"This worker's training data differs from that of the run's first worker in: {', '.join(parts)}. "
     if "length" in parts:
-        return True, f"{text}Give every learner the same files, filters, max_length and packing, and seed any split."
+        return True, f"{text}Give every worker the same files, filters, max_length and packing, and seed any split."
     if "split" not in parts and any(_is_edited(first, own, SKETCH + key) for key in parts):
         return False, (
             f"{text}The rows are the same, but edited. Unless that is a template's date or random augmentation, "
             "compare max_length and the loss mask."
         )
     return True, (
-        f"{text}Learners could train on each other's validation rows. Give every learner the same rows and labels, and "
-        "pass a seed to any split or shuffle. If each learner has data of its own, pass private_data=True."
+        f"{text}Workers could train on each other's validation rows. Give every worker the same rows and labels, and "
+        "pass a seed to any split or shuffle. If each worker has data of its own, pass private_data=True."
     )
 
 

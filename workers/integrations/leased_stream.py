@@ -167,12 +167,12 @@ class LeasedStream:
     def _warn_of_repeats(self, source: SourceShards) -> None:
         if not self._has_warned:
             if self._may_get_shards(source):
-                advice = "Those learners free shards after their next step, so check that they are training."
+                advice = "Those workers free shards after their next step, so check that they are training."
             else:
-                advice = "Split the data into more files than there are learners."
+                advice = "Split the data into more files than there are workers."
             self._has_warned = True
             warnings.warn(
-                f"Other learners hold all {len(source.shards)} shards of {self._name_of(source)}, so "
+                f"Other workers hold all {len(source.shards)} shards of {self._name_of(source)}, so "
                 f"{self._learner.name} repeats their examples until one is free. {advice}",
                 stacklevel=2,
             )

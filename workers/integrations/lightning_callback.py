@@ -44,7 +44,7 @@ CONFLICTING_CALLBACKS: Final = (
 
 
 class IslesLightningCallback(Callback):  # type: ignore[misc]
-    """Makes a `lightning.Trainer` a learner. All ranks of the trainer form one learner.
+    """Makes a `lightning.Trainer` a worker. All ranks of the trainer form one worker.
 
     It does what `IslesCallback` does for `transformers`. `fit()` raises `UsageError` for a loader, scheduler or
     strategy that cannot work this way.
@@ -55,7 +55,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             Trainer(max_epochs=3, callbacks=[IslesLightningCallback()]).fit(module, loader)
 
     Args:
-        private_data: Keep the script's loader, because each learner has different data already. Requires a budget.
+        private_data: Keep the script's loader, because each worker has different data already. Requires a budget.
         count_tokens: Returns the tokens in one rank's batch. By default, a batch with `input_ids` counts those that
             are not padding, and any other batch counts its examples.
         options: Keyword arguments of `Learner`, such as `broker`, `learner`, `budget` and `sync`.
@@ -86,7 +86,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
 
     @property
     def learner(self) -> Learner:
-        """The learner of the current or last `fit()` call."""
+        """The `Learner` of the current or last `fit()` call."""
         return self._started.learner
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
@@ -97,7 +97,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
                 folder = own_folder(str(saver.dirpath))
                 if saver.save_last and folder != str(saver.dirpath):  # ckpt_path="last" is resolved before any hook
                     raise UsageError(
-                        f"With save_last, learners would resume from each other's checkpoints in {saver.dirpath}. "
+                        f"With save_last, workers would resume from each other's checkpoints in {saver.dirpath}. "
                         "Pass dirpath=Path(folder, os.environ['ISLES_WORKER__ID']) to ModelCheckpoint."
                     )
                 saver.dirpath = folder
@@ -199,7 +199,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
     @property
     def _started(self) -> FrameworkSession:
         if self._session is None:
-            raise UsageError("IslesLightningCallback has no learner yet. Call trainer.fit() first.")
+            raise UsageError("IslesLightningCallback has no Learner yet. Call trainer.fit() first.")
         return self._session
 
     def _validate_and_save(self, trainer: Any, *, has_new_weights: bool) -> None:

@@ -37,8 +37,8 @@ def dataset_size(loader: DataLoader[Any]) -> int:
 def indivisible(what: str) -> UsageError:
     """Build the error for training data that shard leases cannot replace."""
     return UsageError(
-        f"Cannot divide the training data among learners: it uses {what}. Use one map-style data set with the default "
-        "shuffling, or give each learner different data yourself and pass private_data=True to the callback."
+        f"Cannot divide the training data among workers: it uses {what}. Use one map-style data set with the default "
+        "shuffling, or give each worker different data yourself and pass private_data=True to the callback."
     )
 
 
@@ -72,7 +72,7 @@ def warn_if_sequential(sampler: Any) -> None:
     if isinstance(sampler, SequentialSampler) or not getattr(sampler, "shuffle", True):
         warnings.warn(
             "isles shuffles the training data, although the loader is sequential. To keep the order, give each "
-            "learner different data and pass private_data=True to the callback.",
+            "worker different data and pass private_data=True to the callback.",
             stacklevel=2,
         )
 

@@ -31,7 +31,7 @@ def with_loss_parameters(model: nn.Module, optimizer: Optimizer, trainer: object
         names = ", ".join(name for name, _ in owned.named_parameters(PREFIX))
         raise UsageError(
             f"The optimizer trains {names} outside the model, so the {world_size} ranks do not average their "
-            "gradients. Start one learner per GPU, or move these parameters into the model."
+            "gradients. Start one worker per GPU, or move these parameters into the model."
         )
     whole = nn.Module()
     whole._modules.update(model._modules)  # noqa: SLF001

@@ -17,13 +17,13 @@ from isles.workers.learner.loader_signals import shield_spawned_workers
 
 
 class LeasedSampler(Sampler[list[int]]):
-    """A `batch_sampler` that gives every learner and rank different examples, through the broker's shard leases.
+    """A `batch_sampler` that gives every worker and rank different examples, through the broker's shard leases.
 
     The run's seed shuffles each epoch. The broker keeps the position, so a restart needs no sampler state. Prefetched
     examples count as read only once a step has trained on them. All ranks must make the same calls.
 
     Example:
-        Iterate through `batches`, and call the sampler's `step` instead of the learner's:
+        Iterate through `batches`, and call the sampler's `step` instead of `Learner.step`:
 
             with Learner(model, optimizer) as learner:
                 sampler = LeasedSampler(learner, dataset, batch_size=32)
@@ -35,9 +35,9 @@ class LeasedSampler(Sampler[list[int]]):
                 learner.load_final_weights()
 
     Args:
-        learner: A started learner.
-        dataset: A map-style data set, the same on all learners. `batches` reads 32 rows twice, and compares
-            them with those of the first learner.
+        learner: A started `Learner`.
+        dataset: A map-style data set, the same on all workers. `batches` reads 32 rows twice, and compares
+            them with those of the first worker.
         batch_size: Examples per batch on each rank. Every batch is full.
         batch_sampler: The script's own batch sampler, instead of `batch_size`. Batches then have its size and its
             property, and some may be short unless it has `drop_last`. It may be sentence-transformers'
@@ -45,7 +45,7 @@ class LeasedSampler(Sampler[list[int]]):
 
     Raises:
         UsageError: If the data set is empty or a stream, the batch size is below 1, the batch sampler is of another
-            kind, or the learner is not started.
+            kind, or the worker is not started.
     """
 
     def __init__(
@@ -59,8 +59,8 @@ class LeasedSampler(Sampler[list[int]]):
             rule = BatchRule() if batch_sampler is None else rule_for(batch_sampler, len(dataset))
         except UnknownSamplerError as error:
             raise UsageError(
-                f"Cannot divide the training data among learners: it uses {error}. Pass batch_size instead, or keep "
-                "your own loader and give each learner different data."
+                f"Cannot divide the training data among workers: it uses {error}. Pass batch_size instead, or keep "
+                "your own loader and give each worker different data."
             ) from None
         if batch_size is None:
             batch_size = int(batch_sampler.batch_size)
@@ -83,7 +83,7 @@ class LeasedSampler(Sampler[list[int]]):
     def batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield the loader's batches, epoch after epoch, until the budget is reached or a stop is requested.
 
-        If the budget is a whole number of epochs, this waits while other learners finish the last one. After a `break`,
+        If the budget is a whole number of epochs, this waits while other workers finish the last one. After a `break`,
         another call continues with the next batch.
 
         Args:
@@ -92,7 +92,7 @@ class LeasedSampler(Sampler[list[int]]):
         Raises:
             UsageError: If the loader does not return this sampler's batches in order, or the loop calls
                 `Learner.step` itself.
-            ManifestMismatchError: If the data set has other rows than that of the run's first learner.
+            ManifestMismatchError: If the data set has other rows than that of the run's first worker.
         """
         learner = self._learner
         if loader.batch_sampler is not self or hasattr(loader, "base_dataloader"):

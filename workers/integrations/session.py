@@ -230,13 +230,13 @@ class FrameworkSession:
             if not awaits_last_evaluation or self.stop_signal:
                 self.close()
         if not is_ending and not learner.stop_requested:
-            remedy = "Other learners, or another start of this script, can finish the run"
+            remedy = "Other workers, or another start of this script, can finish the run"
             if learner.record.rollbacks:
                 remedy += ". A rollback does not restore the trainer's own step count, so start without its checkpoint"
             if learner.is_finished:
                 remedy = f"{advised('export')} writes that one"
             warnings.warn(
-                f"Learner {learner.name} left with {learner.merged_progress:.1%} of the run merged, so its model is "
+                f"Worker {learner.name} left with {learner.merged_progress:.1%} of the run merged, so its model is "
                 f"not the final one. {remedy}.",
                 stacklevel=2,
             )
@@ -267,7 +267,7 @@ class FrameworkSession:
         _check_same_data(data, learner.record)
         if data.num_ranks != learner.data_world_size:
             raise UsageError(
-                f"The framework divides batches among {data.num_ranks} ranks, but the learner has "
+                f"The framework divides batches among {data.num_ranks} ranks, but the worker has "
                 f"{learner.data_world_size} data-parallel ranks. Use DDP or FSDP2 with the framework's default sampler."
             )
         if isinstance(data, ScriptStream):
@@ -326,7 +326,7 @@ def _check_same_data(data: ScriptData | ScriptStream, record: RunRecord) -> None
     if (expected := settings.get(STREAM_LAYOUT, settings.get(NUM_EXAMPLES, own))) != own:
         found, seed = (own, " and shuffle seed") if isinstance(own, str) else (f"{own} examples", "")
         raise UsageError(
-            f"The training set has {found}, but that of run {record.run} has {expected}. Give all learners the same "
+            f"The training set has {found}, but that of run {record.run} has {expected}. Give all workers the same "
             f"data set{seed}, or pass private_data=True to the callback."
         )
 

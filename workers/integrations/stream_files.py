@@ -99,12 +99,12 @@ class DividedStream:
         if self._obstacles:
             _warn(
                 f"The training stream's files count as one after {', and after '.join(sorted(self._obstacles))}. "
-                f"At most {SHARDS_MIN} learners can share it, each reads all of it, and a restart reads it again from "
+                f"At most {SHARDS_MIN} workers can share it, each reads all of it, and a restart reads it again from "
                 "the start. If that is slow, apply the operation beforehand and save the result as files."
             )
         elif num_files < SHARDS_MIN:
             _warn(
-                f"The training stream has too few files to divide ({num_files}), so several learners read the same "
+                f"The training stream has too few files to divide ({num_files}), so several workers read the same "
                 f"file, and each keeps a part. If that is slow, split the data into {SHARDS_MIN} or more files."
             )
 

@@ -42,10 +42,10 @@ ORDER_KEY: Final = "isles_data_order"
 
 
 class IslesCallback(TrainerCallback):  # type: ignore[misc]
-    """Makes a `transformers.Trainer` a learner, or a subclass such as `GRPOTrainer`. Its ranks form one learner.
+    """Makes a `transformers.Trainer` a worker, or a subclass such as `GRPOTrainer`. Its ranks form one worker.
 
-    The callback divides the data among learners, counts tokens, drives the script's scheduler by the run's progress,
-    and stops the trainer when the run is finished. Without a budget, the learners share the script's `max_steps` or
+    The callback divides the data among workers, counts tokens, drives the script's scheduler by the run's progress,
+    and stops the trainer when the run is finished. Without a budget, the workers share the script's `max_steps` or
     epochs. `train()` raises `UsageError` for a loader, scheduler or strategy that cannot work this way.
 
     Example:
@@ -54,7 +54,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             Trainer(model, args, train_dataset=dataset, callbacks=[IslesCallback()]).train()
 
     Args:
-        private_data: Keep the script's loader, because each learner has different data already. Requires a budget.
+        private_data: Keep the script's loader, because each worker has different data already. Requires a budget.
         options: Keyword arguments of `Learner`, such as `broker`, `learner`, `budget` and `sync`.
     """
 
@@ -74,7 +74,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
 
     @property
     def learner(self) -> Learner:
-        """The learner of the current or last `train()` call."""
+        """The `Learner` of the current or last `train()` call."""
         return self._started.learner
 
     def on_init_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
@@ -204,7 +204,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
     @property
     def _started(self) -> FrameworkSession:
         if self._session is None:
-            raise UsageError("IslesCallback has no learner yet. Call trainer.train() first.")
+            raise UsageError("IslesCallback has no Learner yet. Call trainer.train() first.")
         return self._session
 
     def _leave_if_stopping(self, control: Any) -> None:
@@ -308,7 +308,7 @@ def _check_supported(args: Any, state: Any, optimizer: Any) -> None:
             raise UsageError(f"IslesCallback does not support {what}. {remedy}.")
     if getattr(args, "sync_ref_model", False):
         warnings.warn(
-            "With sync_ref_model, each learner updates its own reference model by its own steps, so the learners' "
+            "With sync_ref_model, each worker updates its own reference model by its own steps, so the workers' "
             "references differ. Set sync_ref_model=False to give all of them the same one.",
             stacklevel=2,
         )

@@ -360,7 +360,7 @@ def read_checkpoint(
     except DamagedCheckpointError as error:
         if has_local_tensors:
             raise ConfigError(
-                f"The checkpoint {path} has the only copy of this learner's local tensors, but {error}. Restore the "
+                f"The checkpoint {path} has the only copy of this worker's local tensors, but {error}. Restore the "
                 f"folder from a backup, or empty it to train new local tensors. {KEEP_LEDGER}"
             ) from error
         log.warning("checkpoint.damaged", learner=learner, path=str(path), text=f"{error}; continuing without it")
@@ -448,8 +448,8 @@ def _read_json(path: Path, model: type[_File], what: str) -> _File | None:
 
 
 def _check_owner(path: Path, index: CheckpointIndex, *, learner: str, run: str, manifest_digest: str) -> None:
-    found = {"learner": index.learner, "run": index.run, "model": index.manifest_digest[:12]}
-    for what, wanted in {"learner": learner, "run": run, "model": manifest_digest[:12]}.items():
+    found = {"ID": index.learner, "run": index.run, "model": index.manifest_digest[:12]}
+    for what, wanted in {"ID": learner, "run": run, "model": manifest_digest[:12]}.items():
         if found[what] != wanted:
             raise ConfigError(
                 f"The checkpoint {path} belongs to {what} {found[what]}, but this worker has {what} {wanted}. Use "

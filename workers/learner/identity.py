@@ -100,7 +100,7 @@ def lock_learner_id(name: str, checkpoint_dir: Path | None, *, host: str) -> Ide
         if lock is not None:
             return lock
     raise UsageError(
-        f"Another process on this machine runs learner {base} with the checkpoint folder {checkpoint_dir}. Pass a "
+        f"Another process on this machine runs worker {base} with the checkpoint folder {checkpoint_dir}. Pass a "
         f"different --id or --checkpoint-dir. {KEEP_LEDGER}"
     )
 
@@ -220,8 +220,8 @@ def _read(folder: Path) -> Identity | Asked | None:
         raise UsageError(f"{path} cannot be read ({error.strerror}). Check its owner and the disk.") from error
     except ValidationError:
         raise UsageError(
-            f"{path} is damaged and holds no valid learner ID. If the run's store is lost, {EXPORT_FIRST}. "
-            f"Delete the folder {folder} to start as a new learner. {KEEP_LEDGER}"
+            f"{path} is damaged and holds no valid worker ID. If the run's store is lost, {EXPORT_FIRST}. "
+            f"Delete the folder {folder} to start as a new worker. {KEEP_LEDGER}"
         ) from None
 
 

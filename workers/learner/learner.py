@@ -75,28 +75,28 @@ from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
 
 
 class Learner:
-    """Synchronises a PyTorch model with the other learners of a run, in the background.
+    """Synchronises a PyTorch model with the other workers of a run, in the background.
 
     The constructor starts nothing. Entering the `with` block joins the run; leaving it submits the remaining work.
     Arguments that default to `FROM_ENV` are read from the variables of `isles worker`. An explicit argument wins,
     even if it is None, and an empty variable counts as unset.
 
-    If the broker has no run yet, a learner with a budget starts one, with its own weights as version 0. Otherwise
-    the existing run's weights, settings and budget apply, with a warning if this learner's budget is larger.
+    If the broker has no run yet, a worker with a budget starts one, with its own weights as version 0. Otherwise
+    the existing run's weights, settings and budget apply, with a warning if this worker's budget is larger.
 
-    The ranks of a DDP or DTensor model form one learner. Create it on each of them, and call `start`, `step`, `flush`,
+    The ranks of a DDP or DTensor model form one worker. Create it on each of them, and call `start`, `step`, `flush`,
     `request_shards`, `drain`, `load_final_weights`, `poll` and `broadcast` on all in the same order. Properties are
     then equal on all ranks, except `data_rank` and `data_seed`, and change only in those calls. The first rank leads:
     it talks to the broker and logs.
 
-    Joining gives each learner its own random numbers, so that copies of a seeded script train on different batches. It
+    Joining gives each worker its own random numbers, so that copies of a seeded script train on different batches. It
     reseeds torch, NumPy and `random`, and reshuffles each `DataLoader` that has a seed of its own. Make what must be
-    equal on all learners, such as a validation split, before that. A learner whose batches still equal another's stops.
+    equal on all workers, such as a validation split, before that. A worker whose batches still equal another's stops.
 
     Unless the script handles SIGTERM or SIGINT itself, the next `step` submits the remaining work, writes a checkpoint,
     and exits with 143 or 130.
 
-    In a new run, a low learning rate of Adam is multiplied by the effective number of learners inside
+    In a new run, a low learning rate of Adam is multiplied by the effective number of workers inside
     `optimizer.step()`, so that they move the weights as far as one would on the same data.
     `sync=SyncSettings(step_scaling=False)` turns that off.
 
@@ -117,16 +117,16 @@ class Learner:
     Args:
         model: The model to train, already on its device.
         optimizer: The inner optimizer, or a list of all of them. They must train only parameters of `model`.
-        scheduler: The script's torch scheduler, or a list of all of them. The learner steps it by the run's progress,
+        scheduler: The script's torch scheduler, or a list of all of them. The worker steps it by the run's progress,
             and the script's own `scheduler.step()` has no effect. `ReduceLROnPlateau` is left to the script.
         scheduler_steps: The length of the whole training in the scheduler's unit, steps or epochs, such as its `T_max`
             or `num_training_steps`. A list has one number for each scheduler. `"own"` leaves all schedulers to the
-            script, which has sized them for this learner's own steps, or derives them from `progress`.
-        local_tensors: Names or shell-style patterns of modules, parameters and buffers that never leave this learner,
-            such as `["head", "*.norm"]`. They train with `optimizer`, may differ in shape between learners, and are
+            script, which has sized them for this worker's own steps, or derives them from `progress`.
+        local_tensors: Names or shell-style patterns of modules, parameters and buffers that never leave this worker,
+            such as `["head", "*.norm"]`. They train with `optimizer`, may differ in shape between workers, and are
             saved only in `checkpoint_dir`. Pass None for that if the script saves them itself, with `state_dict`. All
-            learners of a run must give the same patterns.
-        process_group: The ranks that form this learner. Defaults to those of the model's DDP wrapper or device meshes,
+            workers of a run must give the same patterns.
+        process_group: The ranks that form this worker. Defaults to those of the model's DDP wrapper or device meshes,
             or else this process alone. Required for pipeline stages.
         invite: File from `isles invite`, which provides `broker`, `key` and `region`. Defaults to
             `ISLES_WORKER__INVITE`.
@@ -134,15 +134,15 @@ class Learner:
             `ISLES_WORKER__BROKER` and `ISLES_WORKER__RELAY`, or else a broker on this machine.
         key: Key file from `isles keys`. Defaults to `ISLES_WORKER__KEY`, or else none. Ignored if `broker` is a
             `Route`.
-        learner: Learner ID, unique in the run and stable across restarts. Defaults to `ISLES_WORKER__ID`. Without an
+        learner: Worker ID, unique in the run and stable across restarts. Defaults to `ISLES_WORKER__ID`. Without an
             ID, the broker assigns one if there is a key; otherwise a unique one is derived from the host name.
             Either is reused after a restart if there is a checkpoint folder.
         region: Region name for status output and relays. Defaults to `ISLES_WORKER__REGION`, or else `local`.
-        run: Run name. Defaults to `ISLES_RUN__ID`. If empty, the learner joins the broker's run, or names a new one
+        run: Run name. Defaults to `ISLES_RUN__ID`. If empty, the worker joins the broker's run, or names a new one
             `main`.
         sync: Sync settings of a new run. Defaults to the `ISLES_SYNC__*` variables, or else automatic ones.
         budget: Length of a new run. Defaults to `ISLES_RUN__TOKENS` or `ISLES_RUN__ROUNDS`. Without a budget, the
-            learner waits for another one to start the run.
+            worker waits for another one to start the run.
         seed: Seed to record for a new run. Defaults to `ISLES_RUN__SEED`, or else 1.
         num_shards: Number of data shards to request on joining. See `shards`.
         private_data: Each site trains on its own data. A new run then weighs sites by `num_examples`, whatever their
@@ -154,7 +154,7 @@ class Learner:
             `private_data`, and `num_examples` defaults to the size of the data set.
         checkpoint_dir: Folder for the checkpoint that a restart resumes from. Defaults to
             `ISLES_WORKER__CHECKPOINT_DIR`, or else no checkpoints. If both this argument and `learner` are passed,
-            the folder belongs to this learner alone. Otherwise each learner locks its own subfolder, as workers do.
+            the folder belongs to this worker alone. Otherwise each worker locks its own subfolder.
         checkpoint_seconds: Minimum time between checkpoints. It grows if copying would take over 1% of the time.
             Defaults to 10, or as long as it takes to write at most 3 MB/s on average. That limit does not apply in an
             outage, or with `private_data`, `local_tensors` or a deterministic run.
@@ -171,7 +171,7 @@ class Learner:
         rejoin: Token issued with a broker-assigned ID, required to pass that ID as `learner`.
         task: Task name to record for a new run, so that workers and evaluators can build the same model.
         task_settings: Task settings to record for a new run.
-        corpus_digest: Digest of the training data. A new run records it, and a learner with another one is refused.
+        corpus_digest: Digest of the training data. A new run records it, and a worker with another one is refused.
         stated: Values that an existing run must match, by dotted key of the run record, such as
             `sync.interval_steps`.
         device_copies: `async` copies between a GPU and the host in the background, and `blocking` in the training
@@ -309,15 +309,15 @@ class Learner:
 
         Raises:
             UnreachableError: On timeout or a stop request.
-            RefusedError: If the broker refuses this learner.
-            FencedError: If a newer process has the same learner ID.
+            RefusedError: If the broker refuses this worker.
+            FencedError: If a newer process has the same worker ID.
             ManifestError: If the model or optimizer cannot be synchronised.
             ManifestMismatchError: If the model, or its LoRA scale, RoPE, token IDs or chat template, differ from the
                 run's.
-            ConfigError: If the checkpoint belongs to another learner, run or model, or the model exceeds a broker's
+            ConfigError: If the checkpoint belongs to another worker, run or model, or the model exceeds a broker's
                 limit, its disk or this machine's memory, or the checkpoint with `local_tensors` is lost.
-            UsageError: If the learner was already started, or its checkpoint subfolder is locked or not writable,
-                another rank of the model starts no learner, or the optimizer has a scheduler that was not passed.
+            UsageError: If the worker was already started, or its checkpoint subfolder is locked or not writable,
+                another rank of the model starts no worker, or the optimizer has a scheduler that was not passed.
         """
         self._check_not_started("Create a new Learner to join again.")
         try:
@@ -351,10 +351,10 @@ class Learner:
         return is_settled
 
     def load_final_weights(self, timeout_seconds: float | None = None) -> bool:
-        """Drain, wait for the other learners' last work, and load the run's final weights. Call it instead of `drain`.
+        """Drain, wait for the other workers' last work, and load the run's final weights. Call it instead of `drain`.
 
         The model then equals the result of `isles export` bit for bit, and keeps its `local_tensors`. The wait ends
-        early on a stop request, and with a warning if the budget was never reached, no learner is left to finish the
+        early on a stop request, and with a warning if the budget was never reached, no worker is left to finish the
         run, or `drain_timeout_seconds` pass without progress. No step may follow, but `validation` may. Raises the same
         errors as `drain`.
 
@@ -370,7 +370,7 @@ class Learner:
         if session.holds_final is None and not (session.has_left and session.stop_requested):  # after a caught Ctrl-C
             if session.has_left:
                 raise UsageError(
-                    f"Learner {session.label} has already left the run. Call load_final_weights inside the `with` "
+                    f"Worker {session.label} has already left the run. Call load_final_weights inside the `with` "
                     "block, instead of drain."
                 )
             self._stop_hooks()
@@ -402,11 +402,11 @@ class Learner:
         """Record one inner step, apply new versions and submit the work that is due.
 
         Call it after each optimizer step. It waits for a round only if the run would otherwise get fewer than
-        `sync.min_rounds`, if an outage has lasted for a fifth of this learner's steps in the run, or if a version is
+        `sync.min_rounds`, if an outage has lasted for a fifth of this worker's steps in the run, or if a version is
         due in a deterministic run. `should_stop` ends such a wait. With `private_data`, it lengthens the steps of a
         site that is too fast for its share.
 
-        In a loop that reads `budget_reached`, the step that reaches the budget waits until the other learners' work is
+        In a loop that reads `budget_reached`, the step that reaches the budget waits until the other workers' work is
         merged. If some is lost, the loop goes on. That wait also ends if a peer pauses, in an outage, at a signal that
         the script handles, and after `drain_timeout_seconds` without progress.
 
@@ -419,20 +419,20 @@ class Learner:
                 ranks. Invalid ones are dropped with a warning.
 
         Raises:
-            FencedError: If a newer process has the same learner ID.
-            RefusedError: If the broker refuses this learner permanently.
+            FencedError: If a newer process has the same worker ID.
+            RefusedError: If the broker refuses this worker permanently.
             ManifestError: If the model's structure or frozen values have changed.
             UnreachableError: If a background thread hangs, or a version that is due does not arrive.
-            BrokerLostError: If the broker has not answered for `broker_timeout_seconds`. The learner has then written
+            BrokerLostError: If the broker has not answered for `broker_timeout_seconds`. The worker has then written
                 its checkpoint and left the run.
-            UsageError: If an argument is out of range, other weights were loaded, the learner is not in a run, the
-                model was wrapped for several ranks or got a scheduler after `start`, or another learner has the same
+            UsageError: If an argument is out of range, other weights were loaded, the worker is not in a run, the
+                model was wrapped for several ranks or got a scheduler after `start`, or another worker has the same
                 batches.
-            SystemExit: After SIGTERM or SIGINT, if the script has no handler. The learner has then left.
+            SystemExit: After SIGTERM or SIGINT, if the script has no handler. The worker has then left.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
             NonFiniteError: If a parameter in `local_tensors` has become NaN or infinite, or if the other parameters or
                 the `loss` of skipped steps keep doing so for 100 steps or more, or a `GradScaler` keeps skipping them.
-                Except for `local_tensors`, the learner has then left.
+                Except for `local_tensors`, the worker has then left.
         """
         self._check_not_validating()
         self._schedule.check()
@@ -452,8 +452,8 @@ class Learner:
             self.drain()
             self.close()
             raise NonFiniteError(
-                f"Learner {self._session.label} keeps computing a loss or gradient that is not finite. These steps "
-                "were not sent. If other learners train well, check this device. Otherwise lower the learning rate "
+                f"Worker {self._session.label} keeps computing a loss or gradient that is not finite. These steps "
+                "were not sent. If other workers train well, check this device. Otherwise lower the learning rate "
                 "(for the built-in trainer, with "
                 + advised("change", "--learning-rate")
                 + "), or check the data and the model. In fp16, the model may overflow: use bf16 or fp32 "
@@ -463,13 +463,13 @@ class Learner:
     def flush(self, timeout_seconds: float = 0.0) -> bool:
         """Submit all unmerged work and apply new versions, without leaving the run. Call it repeatedly while idle.
 
-        Until the next `step`, no round's quorum waits for this learner. Raises what `step` raises.
+        Until the next `step`, no round's quorum waits for this worker. Raises what `step` raises.
 
         Args:
             timeout_seconds: Longest wait for a message from the broker.
 
         Returns:
-            Whether none of this learner's work is left unmerged.
+            Whether none of this worker's work is left unmerged.
         """
         self._check_not_validating()
         is_merged = self._session.flush(timeout_seconds)
@@ -480,7 +480,7 @@ class Learner:
     def validation(self) -> Iterator[dict[str, SupportsFloat | None]]:
         """Hold the global parameters in the model for a `with` block, and report the metrics measured in it.
 
-        Use it between steps, and after `load_final_weights` for the run's result. The learner's own values wait in host
+        Use it between steps, and after `load_final_weights` for the run's result. The worker's own values wait in host
         memory, and return bit for bit. Tensors that are not synchronised stay as they are. With several ranks, enter it
         on all of them; their metrics are averaged.
 
@@ -496,7 +496,7 @@ class Learner:
                         metrics["loss"] = held_out_loss(model)
 
         Raises:
-            UsageError: If the learner is not in a run and has not loaded the final weights, or if the block steps,
+            UsageError: If the worker is not in a run and has not loaded the final weights, or if the block steps,
                 flushes or drains.
         """
         self._check_not_validating()
@@ -580,7 +580,7 @@ class Learner:
             state: The result of `state_dict`, from any number of ranks.
 
         Raises:
-            UsageError: If the learner was started, or `state` is invalid.
+            UsageError: If the worker was started, or `state` is invalid.
         """
         self._check_not_started("Call load_state_dict before start.")
         self._local.loaded = parse_state(state)
@@ -589,7 +589,7 @@ class Learner:
 
     @property
     def name(self) -> str:
-        """The learner ID. An automatically chosen one is available only after `start`."""
+        """The worker ID. An automatically chosen one is available only after `start`."""
         return self._options.hello.id or self._session.view.name
 
     @property
@@ -599,7 +599,7 @@ class Learner:
 
     @property
     def progress(self) -> float:
-        """The fraction of the budget that all learners have trained on, merged or not, in [0, 1].
+        """The fraction of the budget that all workers have trained on, merged or not, in [0, 1].
 
         It decreases only when the budget is raised or the run is rolled back. Equal to `merged_progress` in
         deterministic runs and with a budget in rounds. Once the budget is lowered, it is only the position in the
@@ -614,7 +614,7 @@ class Learner:
 
     @property
     def budget_reached(self) -> bool:
-        """Whether the budget is spent once all learners' work is merged, so that more steps would overshoot it.
+        """Whether the budget is spent once all workers' work is merged, so that more steps would overshoot it.
 
         It becomes false again if some of that work is lost, or the budget is raised. A deterministic run counts no
         unmerged work of others. It is also true once this site has spent its `privacy` budget, and after an early stop.
@@ -648,12 +648,12 @@ class Learner:
 
     @property
     def num_steps(self) -> int:
-        """This learner's inner steps, including those restored from a checkpoint."""
+        """This worker's inner steps, including those restored from a checkpoint."""
         return self._session.view.num_steps
 
     @property
     def tokens(self) -> int:
-        """The tokens that this learner has trained on, including those restored from a checkpoint."""
+        """The tokens that this worker has trained on, including those restored from a checkpoint."""
         return self._session.view.tokens if self._session.is_started else self._local.tokens
 
     @tokens.setter
@@ -685,7 +685,7 @@ class Learner:
 
     @property
     def shards(self) -> dict[int, int]:
-        """Leased data shard -> items consumed from it so far by all learners."""
+        """Leased data shard -> items consumed from it so far by all workers."""
         return dict(self._session.view.shards)
 
     @property
@@ -696,17 +696,17 @@ class Learner:
 
     @property
     def data_rank(self) -> int:
-        """This rank's place among the learner's ranks that read different batches; 0 for a single process."""
+        """This rank's place among the worker's ranks that read different batches; 0 for a single process."""
         return self._session.data_place[0]
 
     @property
     def data_world_size(self) -> int:
-        """The number of different batches in one step of this learner; 1 for a single process."""
+        """The number of different batches in one step of this worker; 1 for a single process."""
         return self._session.data_place[1]
 
     @property
     def data_seed(self) -> int:
-        """A 32-bit seed for the script's own generators, which differs between learners, restarts and data ranks.
+        """A 32-bit seed for the script's own generators, which differs between workers, restarts and data ranks.
 
         It is available after `start`, and constant from then on. It is random, except that in a deterministic run it
         follows from the run's seed. For a sampler that needs one seed on all ranks, pass it through `broadcast`.
@@ -720,14 +720,14 @@ class Learner:
         """The broker's latest count of the run's work; None if it has sent none.
 
         Advanced:
-            The built-in trainer uses it to tell a slow learner from a hung one. `Workload` is a part of the wire
+            The built-in trainer uses it to tell a slow worker from a hung one. `Workload` is a part of the wire
             protocol, in `isles.proto.messages`.
         """
         fields = self._session.view.workload
         return None if fields is None else Workload(**fields)
 
     def ignore_peers(self) -> None:
-        """Stop counting the other learners' unmerged work, for example because one hangs and never submits it.
+        """Stop counting the other workers' unmerged work, for example because one hangs and never submits it.
 
         Advanced:
             The built-in trainer calls it after five minutes without progress, and then does the remaining work itself.
@@ -789,7 +789,7 @@ class Learner:
         """Connect to the model's other ranks, if it has any. The model may be wrapped for them until `start`."""
         if self._session is self._local and not self._local.is_started and (topology := self._local.find_topology()):
             if self._options.privacy is not None:
-                raise UsageError("A learner with a privacy budget cannot have several ranks. Use one process.")
+                raise UsageError("A worker with a privacy budget cannot have several ranks. Use one process.")
             self._session = RankSession(self._options, self._local, topology)
 
     def _start_hooks(self) -> None:
@@ -849,12 +849,12 @@ class Learner:
 
     def _check_not_started(self, remedy: str) -> None:
         if self._session.is_started:
-            raise UsageError(f"Learner {self._session.label} was already started. {remedy}")
+            raise UsageError(f"Worker {self._session.label} was already started. {remedy}")
 
     def _check_not_validating(self) -> None:
         if self._is_validating:
             raise UsageError(
-                f"The model of learner {self._session.label} holds the global parameters for a validation. Leave the "
+                f"The model of worker {self._session.label} holds the global parameters for a validation. Leave the "
                 "`with learner.validation()` block first."
             )
 
@@ -867,7 +867,7 @@ class Learner:
             "its checkpoint keeps its work" if options.checkpoint_dir else "without a checkpoint, unmerged work is lost"
         )
         text = (
-            f"Learner {self._session.label} stopped because the broker at {options.route.address} has not answered "
+            f"Worker {self._session.label} stopped because the broker at {options.route.address} has not answered "
             f"for broker_timeout_seconds = {options.broker_timeout_seconds:g}; {kept}. Start it again once the broker "
             "is reachable."
         )

@@ -128,9 +128,7 @@ class ShardReader:
             UsageError: If no shard is held.
         """
         if not self._turns:
-            raise UsageError(
-                "This learner holds no data shard: there are more learners than shards. Stop some of them."
-            )
+            raise UsageError("This worker holds no data shard: there are more workers than shards. Stop some of them.")
         starts = torch.tensor([self._next_start() for _ in range(self._batch_size)])
         windows = self._text[starts.unsqueeze(1) + self._spans].long()  # (B, T + 1)
         return windows[:, :-1].contiguous(), windows[:, 1:].contiguous()

@@ -27,7 +27,7 @@ function tone(learner) {
 // Heading, classes and text. Narrow screens hide the `wide` and then the `medium` columns, and show what is `narrow`.
 // A run that does not train has no `speed`.
 const COLUMNS = [
-  ["Learner", "name", (one) => [one.learner, h("small", { class: "narrow muted" }, one.host)]],
+  ["Worker", "name", (one) => [one.learner, h("small", { class: "narrow muted" }, one.host)]],
   ["State", "state", stateText],
   ["Host", "name medium", (one) => one.host || "–"],
   ["Device", "name wide", (one) => one.device || "–"],
@@ -59,7 +59,7 @@ export function showLearners(state) {
   const head = h("tr", {}, COLUMNS.map(([label, classes]) => h("th", { scope: "col", class: classes.replace("state", "") }, label)));
   const regions = state.regions.toSorted((a, b) => isDeserted(a) - isDeserted(b));
   const bodies = regions.map((region) => regionBody(region, state)).filter(Boolean);
-  const empty = h("tbody", { class: "muted" }, fullRow(filter.value ? "No learner matches." : "No learner has joined yet."));
+  const empty = h("tbody", { class: "muted" }, fullRow(filter.value ? "No worker matches." : "No worker has joined yet."));
   update(table, h("thead", {}, head), bodies.length ? bodies : empty);
 }
 
@@ -94,7 +94,7 @@ function regionHeading(region, learners) {
   const present = learners.filter((one) => one.is_expected);
   const summary = present.length
     ? `${region.num_working} of ${present.length} working · ${rate(region.tokens_per_second)} tokens/s`
-    : counted(learners.length, "learner");
+    : counted(learners.length, "worker");
   const squares = present.map((one) => h("i", { class: tone(one), title: `${one.learner}: ${one.state}` }));
   return h("tr", {}, h("th", { class: "region", colspan: COLUMNS.length, scope: "rowgroup" }, h("div", {},
     h("b", {}, region.region),

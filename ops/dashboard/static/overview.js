@@ -83,11 +83,11 @@ function tiles(state) {
     tile("loss", "Training loss", number(state.train_loss), validation(state)),
     isActive
       ? tile("speed", "Tokens per second", rate(state.tokens_per_second), `${amount(totals.tokens_produced)} trained`)
-      : tile("speed", "Tokens trained", amount(totals.tokens_produced), "by all learners"),
+      : tile("speed", "Tokens trained", amount(totals.tokens_produced), "by all workers"),
     isActive
-      ? tile("working", "Learners working", `${working} of ${present}`, `in ${counted(regions.filter(isInUse).length, "region")}`)
-      : tile("working", "Learners", amount(state.num_learners), `in ${counted(regions.length, "region")}`),
-    tile("participation", "Learners per round", rate(state.participation),
+      ? tile("working", "Active workers", `${working} of ${present}`, `in ${counted(regions.filter(isInUse).length, "region")}`)
+      : tile("working", "Workers", amount(state.num_learners), `in ${counted(regions.length, "region")}`),
+    tile("participation", "Workers per round", rate(state.participation),
       isActive ? `last round ${ago(state.last_round_seconds)}` : counted(totals.merged, "contribution")),
     tile("goodput", "Goodput", percent(state.goodput), `${amount(totals.rejected)} rejected, ${amount(totals.expired)} expired`),
     isActive

@@ -276,8 +276,8 @@ def _resource_lines(settings: PlanSettings, found: Requirements) -> list[str]:
     return [
         *lines,
         f"The broker moves {found.broker_gbit:.2f} Gbit/s in all; one with two cores managed {BROKER_GBIT:g}{remedy}.",
-        f"A learner adds {found.learner_cores:.2f} cores and up to {bytes_text(found.device_bytes)} of GPU memory.",
-        f"A learner's checkpoint takes up to {bytes_text(found.learner_checkpoint_bytes)} more host memory.",
+        f"A worker adds {found.learner_cores:.2f} cores and up to {bytes_text(found.device_bytes)} of GPU memory.",
+        f"A worker's checkpoint takes up to {bytes_text(found.learner_checkpoint_bytes)} more host memory.",
         f"A late joiner downloads {snapshot} and catches up in {seconds_text(found.join_seconds)}.",
         f"With {_outers_text(settings)}, a version of every fragment takes {seconds_text(found.merge_seconds)}.",
         f"After a crash, an outer loads and replays its state in {seconds_text(found.restart_seconds)}.",

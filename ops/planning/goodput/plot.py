@@ -88,6 +88,6 @@ def _draw_setting(path: Path, varied: Varied, setting: str) -> None:
         axes.set_ylim(0, 102)
         axes.set_title(title, loc="left", fontweight="bold")
     left.set_ylabel("% of the fleet's time")
-    right.set_ylabel("% of the learners that a round merges")
+    right.set_ylabel("% of the workers that a round merges")
     left.legend(frameon=False, loc="lower left")
     save(figure, path)

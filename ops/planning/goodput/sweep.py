@@ -80,5 +80,5 @@ def _scenario(
     ]
     scenario = resolve({SECTION: Scenario}, flags=given).section(SECTION, Scenario)
     if scenario.learners > scenario.chips:
-        raise UsageError(f"{learners} learners cannot share {chips} chips: take fewer --learners or more --chips")
+        raise UsageError(f"{learners} workers cannot share {chips} chips: take fewer --learners or more --chips")
     return scenario.for_system(system)

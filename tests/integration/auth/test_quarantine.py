@@ -139,7 +139,7 @@ def test_rejected_learner_is_quarantined_until_released(
     )
     assert isinstance(refused, Refused)
     assert refused.code == "quarantined"
-    assert f"Too many consecutive contributions of learner {BAD} were rejected" in refused.text
+    assert f"Too many consecutive contributions of worker {BAD} were rejected" in refused.text
     assert "is not finite" in refused.text
     again = broker.connect("service", "worker", BAD)
     assert wait_for_event(again, Refused).code == "quarantined", "a restart does not end the quarantine"

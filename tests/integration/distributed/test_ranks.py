@@ -298,7 +298,7 @@ def misuse_at_the_start(folder):
             with pytest.raises(UsageError, match=r"Ranks \[1\] did not start a Learner"):
                 Learner(model, job.optimizer, **arguments, join_timeout_seconds=0.1).start()
         dist.barrier()
-        with pytest.raises(ConfigError, match="different learner names"):
+        with pytest.raises(ConfigError, match="different worker names"):
             job.join(**arguments | {"learner": f"node-{rank}"}).start()
         with pytest.raises(UsageError, match="Pass a group with all of them"):
             Learner(job.model, job.optimizer, process_group=dist.new_subgroups(1)[0], **arguments).start()

@@ -135,7 +135,7 @@ def test_learners_sharing_a_folder_do_not_overwrite_each_other(cluster: Any, tmp
         second.learner.drain(timeout_seconds=0.0)
     assert (saved(tmp_path)["learner"], saved(tmp_path)["num_steps"]) == ("us-0", 3)
     [fields] = [fields for _, event, fields in log.records if event == "checkpoint.failed"]
-    assert "belongs to learner us-0, but this worker has learner us-1" in fields["text"]
+    assert "belongs to ID us-0, but this worker has ID us-1" in fields["text"]
     with cluster.make("us-0", checkpoint_dir=tmp_path) as again:
         assert again.learner.num_steps == 3
         again.learner.drain(timeout_seconds=0.0)

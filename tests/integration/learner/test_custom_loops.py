@@ -255,8 +255,8 @@ def replace(toy: Any) -> None:
     ("change", "words"),
     [
         (follow, "'teacher.weight' is frozen and was changed, so it differs.*register_buffer"),
-        (unfreeze, "was frozen or absent when the learner started"),
-        (replace, "was frozen or absent when the learner started"),
+        (unfreeze, "was frozen or absent when the Learner started"),
+        (replace, "was frozen or absent when the Learner started"),
     ],
 )
 def test_change_to_unsynchronised_tensors_is_refused(cluster: Any, change: Callable[[Any], None], words: str) -> None:

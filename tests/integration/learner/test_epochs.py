@@ -77,7 +77,7 @@ def count(*workers):
 
 
 def flush_until(learner, is_reached):
-    until(is_reached, "the flushed learner", between=lambda: learner.flush(0.02))
+    until(is_reached, "the flushed worker", between=lambda: learner.flush(0.02))
 
 
 @pytest.mark.parametrize(

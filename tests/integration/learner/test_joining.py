@@ -95,7 +95,7 @@ def test_stop_ends_the_wait_for_a_run_and_leaves(cluster: Any, monkeypatch: pyte
 
     thread = threading.Thread(target=start)
     thread.start()
-    assert is_waiting.wait(WAIT_SECONDS), "the learner did not join"
+    assert is_waiting.wait(WAIT_SECONDS), "the worker did not join"
     assert cluster.status().learners
     stop.set()
     thread.join()
@@ -106,7 +106,7 @@ def test_stop_ends_the_wait_for_a_run_and_leaves(cluster: Any, monkeypatch: pyte
 def test_shape_mismatch_names_the_tensor(cluster: Any) -> None:
     first = cluster.make()
     first.learner.start()
-    with pytest.raises(ManifestMismatchError, match=r"'0\.bias' has shape .* Give every learner the same model\.$"):
+    with pytest.raises(ManifestMismatchError, match=r"'0\.bias' has shape .* Give every worker the same model\.$"):
         cluster.make("us-1", width=9).learner.start()
     first.learner.close()
 

@@ -207,7 +207,7 @@ def test_all_names_of_a_tied_tensor_must_match(cluster):
 @pytest.mark.long
 @pytest.mark.parametrize(("first", "second"), [(PATTERNS, ["head"]), (PATTERNS, []), ([], PATTERNS)])
 def test_a_learner_with_other_patterns_is_refused(cluster, first, second):
-    refusal = pytest.raises(ManifestMismatchError, match=r"has local_tensors = .* but this learner has")
+    refusal = pytest.raises(ManifestMismatchError, match=r"has local_tensors = .* but this worker has")
     with site(cluster, "a", local_tensors=first), site(cluster, "b", local_tensors=first[::-1]), refusal:
         site(cluster, "c", local_tensors=second).learner.start()
 

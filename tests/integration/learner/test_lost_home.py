@@ -65,7 +65,7 @@ def test_each_learners_local_tensors_get_a_file_outside_the_shared_model(make_cl
         path = output / f"local-{name}-model.safetensors"
         own = {key: values for key, values in models[name].state_dict().items() if not key.startswith("0.")}
         torch.testing.assert_close(load_file(path), own, rtol=0, atol=0)
-        assert f"local tensors of learner {name} to {path}" in printed
+        assert f"local tensors of worker {name} to {path}" in printed
         assert path.stat().st_mode & 0o077 == 0
 
 
@@ -135,7 +135,7 @@ def test_any_damaged_or_missing_file_is_an_error_and_nothing_changes(make_cluste
 def test_a_checkpoint_gains_its_record_when_its_owner_starts(make_cluster, folder):
     train(cluster := make_cluster(), own := folder / "a")
     (own / RECORD_NAME).unlink()  # as up to 0.10.0
-    with pytest.raises(ConfigError, match=r"belongs to learner a.*isles export.*empty this one"):
+    with pytest.raises(ConfigError, match=r"belongs to ID a.*isles export.*empty this one"):
         train(cluster, own.rename(folder / "b"))
     with pytest.raises(UsageError, match=f"lacks {RECORD_NAME}"):
         find_rescue(folder)

@@ -181,7 +181,7 @@ def test_a_learner_hands_files_to_those_that_join_and_says_that_they_are_too_few
             assert may_go_on.wait(WAIT_SECONDS)
             until(lambda: first.learner.workload and first.learner.workload.num_peers == 2, "the others to be seen")
         elif len(first.batches.cursors) == 1 and has_both.is_set():
-            until(lambda: any(worker.seen for worker in others), "another learner to take the file")
+            until(lambda: any(worker.seen for worker in others), "another worker to take the file")
 
     first.on_batch = pause_with_both_files
     with ThreadPoolExecutor(1) as pool:
@@ -193,7 +193,7 @@ def test_a_learner_hands_files_to_those_that_join_and_says_that_they_are_too_few
         done.result()
     assert seen
     assert set(seen).isdisjoint(first.seen[:100])
-    assert sum("only 2 parts for 3 learners" in str(line) for line in first.logger.records) == 1
+    assert sum("only 2 parts for 3 workers" in str(line) for line in first.logger.records) == 1
 
 
 def test_a_step_may_take_many_shards(make_cluster, load):
@@ -236,7 +236,7 @@ def test_a_learner_that_waits_for_its_source_is_idle_and_can_stop(
             def is_idle():
                 return cluster.status().totals.tokens_merged and cluster.status().learners[0].is_draining
 
-            until(lambda: done.done() or is_idle(), "the learner to submit its work")
+            until(lambda: done.done() or is_idle(), "the worker to submit its work")
             assert not done.done()
             worker.stop_after = 0
             done.result()

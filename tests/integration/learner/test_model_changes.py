@@ -244,7 +244,7 @@ def test_an_optimizer_that_was_left_out_is_refused_also_after_a_restart(cluster,
     torch.optim.SGD(nn.Linear(1, 1).parameters(), 1).step()  # that of another model
     toy.train()
     left_out.step()
-    with pytest.raises(ManifestError, match="'bias' is trained by an optimizer, Adam, that the learner was not given"):
+    with pytest.raises(ManifestError, match="'bias' is trained by an optimizer, Adam, that the Learner was not given"):
         toy.train()
     toy.learner.close()
     with pytest.raises(ManifestError, match="failed before: Parameter 'bias' is trained by an optimizer"):

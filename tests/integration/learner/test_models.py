@@ -395,7 +395,7 @@ def test_round_matches_float64_reference(make_pair: Callable[[Kind], tuple[Any, 
         for name, versions in values.items():
             assert_close(state[name], versions[toy.learner.versions[fragment_of[name]]], name)
         for name in state.keys() - exported.keys():
-            assert torch.equal(exact(toy.model)[name], last[name]), f"{name} is the learner's own"
+            assert torch.equal(exact(toy.model)[name], last[name]), f"{name} is the worker's own"
         (described,) = [fields for _, event, fields in log.records if event == "model.described"]
         assert described["num_averaged"] == len(kind.roles.get("buffer_average", "").split())
         assert "learner.reset" not in log.events()

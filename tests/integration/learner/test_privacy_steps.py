@@ -258,7 +258,7 @@ def test_the_batches_need_a_started_learner_and_one_valid_size(make):
     next(loop.privacy.batches(8))
     loop.assert_refused("differs from the earlier 8", lambda: next(loop.privacy.batches()))
     loop.learner.close()
-    loop.assert_refused("needs a started learner", lambda: next(loop.privacy.batches(8)))
+    loop.assert_refused("needs a started Learner", lambda: next(loop.privacy.batches(8)))
 
 
 # ---------------------------------------------------------------------------------------------------------- wrong loops

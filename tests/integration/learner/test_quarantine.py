@@ -25,12 +25,12 @@ def test_quarantined_learner_is_refused_until_released(cluster: Any) -> None:
         toy.train_until(reject_all)
     text = str(caught.value)
     assert caught.value.exit_code == 9
-    assert "Too many consecutive contributions of learner us-0 were rejected" in text
+    assert "Too many consecutive contributions of worker us-0 were rejected" in text
     assert REASON in text
     assert "isles unquarantine us-0" in text
     assert "\n" not in text
     with pytest.raises(QuarantinedError, match="isles unquarantine us-0"), cluster.make():
-        pytest.fail("the learner must be refused")
+        pytest.fail("the worker must be refused")
     cluster.ask(Pardon(learner="us-0"))
     cluster.start_outer()
     with cluster.make() as toy:

@@ -187,7 +187,7 @@ def test_a_checkpoint_of_another_learner_is_refused(cluster: Any, tmp_path: Path
     cluster.start_outer()
     with cluster.make(checkpoint_dir=tmp_path) as first:
         first.train()
-    with pytest.raises(ConfigError, match="belongs to learner us-0, but this worker has learner us-1"):
+    with pytest.raises(ConfigError, match="belongs to ID us-0, but this worker has ID us-1"):
         cluster.make("us-1", checkpoint_dir=tmp_path).learner.start()
 
 

@@ -67,7 +67,7 @@ def test_stop_ends_every_wait_during_start(cluster: Any, monkeypatch: pytest.Mon
         pytest.fail("it never started")
     assert num_polls > 2, "the start has several waits"
     # A learner that stopped before its WELCOME stays live for one lease.
-    until(lambda: not live_learners(cluster) - {toy.name}, "the stopped learners to leave")
+    until(lambda: not live_learners(cluster) - {toy.name}, "the stopped workers to leave")
     toy.learner.close()
 
 

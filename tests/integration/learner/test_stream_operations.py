@@ -78,7 +78,7 @@ def share(cluster, stream, count):
     seen = []
     with cluster.make("a") as first, cluster.make("b") as second:
         learners = first.learner, second.learner
-        until(lambda: all(one.workload and one.workload.num_peers for one in learners), "the learners to meet")
+        until(lambda: all(one.workload and one.workload.num_peers for one in learners), "the workers to meet")
         streams = [LeasedStream(learner, DividedStream(stream).files()) for learner in learners]
         for leased in streams * (count // 8):
             leased.read_ahead(4)

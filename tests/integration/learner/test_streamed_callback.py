@@ -213,7 +213,7 @@ def test_loader_workers_are_ignored_with_a_warning(make_cluster, tmp_path):
     assert script.net.seen == list(range(8))
 
 
-@pytest.mark.filterwarnings("ignore:Learner .* left with")
+@pytest.mark.filterwarnings("ignore:Worker .* left with")
 def test_a_run_of_release_0_5_keeps_its_examples_and_names_what_it_gets_wrong(make_cluster, tmp_path):
     cluster, stream = make_cluster(), rows(2).map(lambda _, index: {"input_ids": [index] * 5}, with_indices=True)
     options = {"model": Net(), "task_settings": {"script_stream": "num_shards=2 and no shuffle"}, "run": "default"}
@@ -227,7 +227,7 @@ def test_a_run_of_release_0_5_keeps_its_examples_and_names_what_it_gets_wrong(ma
     assert script.net.seen == [*range(1, 80, 4), 1, 5, 9, 13]  # shards 2 and 3: the second of every four in each file
 
 
-@pytest.mark.filterwarnings("ignore:Learner .* left with")
+@pytest.mark.filterwarnings("ignore:Worker .* left with")
 @pytest.mark.parametrize(
     ("num_files", "is_dispatched", "stop_at", "skipped"),
     [(1, True, 3, ()), (8, False, 3, ()), (8, True, 4, range(32, 40))],  # the last has read ahead past a file's end

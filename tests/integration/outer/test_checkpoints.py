@@ -238,7 +238,7 @@ def test_missing_payload_fails_recovery_and_is_named(how: str, cluster: Any, lea
     corrupt(cluster.store.blobs, digest, how)
     _, logger, _ = cluster.outer("second")
     with pytest.raises(
-        StoreError, match="the contribution of learner a to version 1 of fragment 0: its payload is unavailable"
+        StoreError, match="the contribution of worker a to version 1 of fragment 0: its payload is unavailable"
     ):
         cluster.run(60.0)
     assert logger.events().count("recovery.failed") == 2

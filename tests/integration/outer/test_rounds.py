@@ -110,7 +110,7 @@ def test_non_finite_delta_is_rejected_and_the_rest_merged(cluster: Any, learners
     learners[1].contribute(cluster.delta(1))
     cluster.until(lambda: learners[0].row().state == "rejected" and learners[1].row().state == "merged")
     tensor = cluster.manifest.slices(0)[0].name
-    assert f"learner a, fragment 0: tensor {tensor} is not finite" in learners[0].row().reason
+    assert f"worker a, fragment 0: tensor {tensor} is not finite" in learners[0].row().reason
 
 
 @pytest.mark.parametrize("payload", ["garbage", "another length", "another codec"])

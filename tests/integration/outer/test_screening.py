@@ -123,7 +123,7 @@ def test_invalid_delta_is_rejected_with_its_reason(case: str, cluster: Any, host
     run_round(cluster, contribute)
     row = hostile.row()
     assert row.state == "rejected"
-    assert row.reason.startswith("learner mallory, fragment 0: ")
+    assert row.reason.startswith("worker mallory, fragment 0: ")
     assert REJECTED[case] in row.reason
     assert [cluster.by_name[name].row().state for name in HONEST] == ["merged"] * 4
     [logged] = [fields for _, event, fields in cluster.broker_logger.records if event == "contribution.rejected"]

@@ -23,10 +23,10 @@ from isles.workers.learner.tensors.names import named_tensors
 LORA_SCALE: Final = "lora_scale"
 VOCABULARY: Final = "vocabulary"
 REFUSALS: Final = {
-    LORA_SCALE: "This learner's LoRA scale is {own}, but that of run {run} is {expected}, so the same weights would "
-    "mean another model. Give every learner the same lora_alpha, r, alpha_pattern and use_rslora.",
-    VOCABULARY: "This learner's tokenizer has other token IDs than that of run {run}: {own} here, and {expected} in "
-    "the run. Load the same tokenizer on every learner, and add tokens in the same order.",
+    LORA_SCALE: "This worker's LoRA scale is {own}, but that of run {run} is {expected}, so the same weights would "
+    "mean another model. Give every worker the same lora_alpha, r, alpha_pattern and use_rslora.",
+    VOCABULARY: "This worker's tokenizer has other token IDs than that of run {run}: {own} here, and {expected} in "
+    "the run. Load the same tokenizer on every worker, and add tokens in the same order.",
 }
 """Key of `RunRecord.fingerprints` -> the error for another value. Runs store the values, so their form is fixed."""
 
@@ -54,8 +54,8 @@ def check_corpus(record: RunRecord, digest: str) -> None:
     """Raise ManifestMismatchError if this learner and the run state different digests of their shared data."""
     if digest and record.corpus_digest and digest != record.corpus_digest:
         raise ManifestMismatchError(
-            f"This learner's corpus_digest is {digest[:12]}, but that of run {record.run} is "
-            f"{record.corpus_digest[:12]}. Give every learner the same data, or pass private_data=True."
+            f"This worker's corpus_digest is {digest[:12]}, but that of run {record.run} is "
+            f"{record.corpus_digest[:12]}. Give every worker the same data, or pass private_data=True."
         )
 
 
@@ -65,8 +65,8 @@ def check_script(record: RunRecord, script: Mapping[str, str]) -> None:
     is_binding = {TEMPLATE: VOCABULARY in record.fingerprints, ROPE: not record.past_budgets}
     for key in filter(is_binding.get, differing(record.fingerprints, script)):
         raise ManifestMismatchError(
-            f"This learner's {key} is {script[key]}, but that of run {record.run} is "
-            f"{printable(record.fingerprints[key])}, so the learners would train different models. On every learner, "
+            f"This worker's {key} is {script[key]}, but that of run {record.run} is "
+            f"{printable(record.fingerprints[key])}, so the workers would train different models. On every worker, "
             f"{REMEDIES[key]}."
         )
 
@@ -74,8 +74,8 @@ def check_script(record: RunRecord, script: Mapping[str, str]) -> None:
 def same_batches(learner: str, other: str) -> SameBatchesError:
     """Return the error for a learner whose first batches equal those of another."""
     return SameBatchesError(
-        f"Learner {learner} trains on the same batches as {printable(other)}, so it would only repeat that work. "
-        "Divide the data with LeasedSampler, or shuffle it and call iter(loader) after the learner has started. Set "
+        f"Worker {learner} trains on the same batches as {printable(other)}, so it would only repeat that work. "
+        "Divide the data with LeasedSampler, or shuffle it and call iter(loader) after the Learner has started. Set "
         "the script's seed before the start, and seed a generator of your own with learner.data_seed."
     )
 

@@ -164,7 +164,7 @@ class Joiner:
         welcome, fault = self._say_hello(), ""
         if welcome.run_record is None and self._resumes:
             raise RefusedError(
-                f"The broker at {self._address} has no run, but this learner's checkpoint belongs to run "
+                f"The broker at {self._address} has no run, but this worker's checkpoint belongs to run "
                 f"{self._resumes}: its store was emptied, or this is another broker. Restore the old store. If that "
                 f"run is lost, {EXPORT_FIRST}. Then restart all workers with empty checkpoint folders. {KEEP_LEDGER}"
             )
@@ -218,8 +218,8 @@ class Joiner:
     def _check(self, welcome: Welcome, record: RunRecord) -> Joined:
         if (patterns := recorded_patterns(record.task_settings)) != self._local_tensors:
             raise ManifestMismatchError(
-                f"Run {record.run} has local_tensors = {list(patterns)}, but this learner has "
-                f"{list(self._local_tensors)}. Give every learner the same patterns; they are fixed when a run starts."
+                f"Run {record.run} has local_tensors = {list(patterns)}, but this worker has "
+                f"{list(self._local_tensors)}. Give every worker the same patterns; they are fixed when a run starts."
             )
         check_labels(record, self._labels, self._log)
         tensors, manifest = self._tensors, Manifest.from_text(record.manifest)
@@ -246,7 +246,7 @@ class Joiner:
             self._log.warning("settings.ignored", keys=ignored, text=text)
         if hello.num_examples and PRIVATE_SITES not in record.features:
             text = (
-                f"Run {record.run} weighs learners by their speed, not sites by their examples: it was started without "
+                f"Run {record.run} weighs workers by their speed, not sites by their examples: it was started without "
                 "private data, or by an earlier release. Start a new run to weigh the sites."
             )
             self._log.warning("sites.unweighted", text=text)
@@ -282,7 +282,7 @@ class Joiner:
         if seconds_left <= 0:
             raise UnreachableError(
                 f"The broker at {self._address} has no run yet, and no worker started one within "
-                f"{self._timeout_seconds:g} s. Give this learner a budget (budget= or ISLES_RUN__TOKENS), or start one "
+                f"{self._timeout_seconds:g} s. Give this worker a budget (budget= or ISLES_RUN__TOKENS), or start one "
                 "that has a budget."
             )
 
@@ -322,10 +322,10 @@ def _mismatch_advice(record: RunRecord, manifest: Manifest, specs: list[TensorSp
     theirs = next((spec for spec in manifest.tensors if own.get(spec.name, spec) != spec), None)
     types = {theirs.dtype, own[theirs.name].dtype} if theirs else set()
     if theirs and theirs.role == "frozen" and not types <= FLOAT_DTYPES:
-        return "Give every learner the same model. Quantise it alike everywhere, or load one quantised checkpoint."
+        return "Give every worker the same model. Quantise it alike everywhere, or load one quantised checkpoint."
     if theirs and len(types) > 1:
         return f"Use {theirs.dtype} for it here too. Only frozen weights may differ in type, in runs since 0.10.0."
-    return "Give every learner the same model."
+    return "Give every worker the same model."
 
 
 def _is_start(event: ClientEvent) -> bool:

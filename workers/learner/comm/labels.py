@@ -82,7 +82,7 @@ def _difference(run: str, expected: list[str], own: list[str]) -> str:
     number, pair = next(item for item in enumerate(zip_longest(own, expected)) if len(set(item[1])) > 1)
     here, there = ("absent" if name is None else shown(name) for name in pair)
     return (
-        f"The labels of this learner's model differ from those of run {run}: label {number} is {here} here and {there} "
+        f"The labels of this worker's model differ from those of run {run}: label {number} is {here} here and {there} "
         f"in the run. Use the run's labels in the model and the data, even those that this data lacks, in this order: "
         f"{_listed(expected)}."
     )

@@ -82,7 +82,7 @@ def check_machine(size: ModelSize, sync: SyncSettings, checkpoint_dir: Path | No
     checkpoint = 0 if checkpoint_dir is None else CHECKPOINT_BYTES_PER_VALUE * size.num_values
     needed, memory = size.learner_memory_bytes(sync), free_memory()
     text = (
-        f"This learner needs about {bytes_text(needed)} of host memory besides its model"
+        f"This worker needs about {bytes_text(needed)} of host memory besides its model"
         + (f", and up to {bytes_text(checkpoint)} more for a checkpoint" if checkpoint else "")
         + f", but {bytes_text(memory.available)} are available. Give it more memory, or train fewer parameters."
     )

@@ -76,8 +76,8 @@ class Mailbox:
     def abandon(self) -> None:
         """Fail in a forked child, where no event can arrive."""
         self.failure = UsageError(
-            "This process is a fork of the one that started the learner, so its work cannot reach the run. Create and "
-            "start the learner in the process that trains."
+            "This process is a fork of the one that started the Learner, so its work cannot reach the run. Create and "
+            "start the Learner in the process that trains."
         )
 
     def wake(self) -> None:

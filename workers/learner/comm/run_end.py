@@ -114,12 +114,12 @@ class RunEnd:
         elif not progress.is_training_over and not (is_timeout and progress.budget_reached):
             cause = (
                 f"only {progress.merged_progress:.1%} of the budget of {budget.amount} {budget.unit} is merged. Other "
-                "learners, or another start of this one, can finish the run"
+                "workers, or another start of this one, can finish the run"
             )
         else:
-            cause = "the last work of the other learners was not merged in time. Check that they and the outer run"
+            cause = "the last work of the other workers was not merged in time. Check that they and the outer run"
         text = (
-            f"Learner {self._session.learner} leaves without the final weights: {cause}. Use "
+            f"Worker {self._session.learner} leaves without the final weights: {cause}. Use "
             + advised("export")
             + " once the run has finished."
         )

@@ -185,7 +185,7 @@ def warn_if_ignored(own: Budget, record: RunRecord, broker: str | None, log: Log
     """Warn if a learner's own budget may be larger than its run's. `broker` is the home broker's address, if known."""
     budget = record.budget
     text = (
-        f"Run {record.run} has a budget of {budget.amount} {budget.unit}, so this learner's budget of {own.amount} "
+        f"Run {record.run} has a budget of {budget.amount} {budget.unit}, so this worker's budget of {own.amount} "
         f"{own.unit} does not apply."
     )
     if own.exceeds(budget) and own not in record.past_budgets:

@@ -98,7 +98,7 @@ def requesting_id(
     try:
         welcome = say_hello(connection, timeout_seconds, address=address, should_stop=should_stop)
         if not welcome.rejoin:
-            raise RefusedError(f"The broker at {address} does not assign IDs. Name this learner with --id.")
+            raise RefusedError(f"The broker at {address} does not assign IDs. Name this worker with --id.")
         yield Identity(id=welcome.learner, rejoin=welcome.rejoin)
         # Training uses another incarnation, so no round should wait for this one.
         connection.leave_and_wait(welcome.new_session, LEAVE_SECONDS)

@@ -121,7 +121,7 @@ class Channel:
 
     def _lost(self, reason: str) -> HangError:
         return HangError(
-            f"Rank {self.ranks[self.index]} lost another rank of its learner ({reason}). See the other ranks' output "
+            f"Rank {self.ranks[self.index]} lost another rank of its worker ({reason}). See the other ranks' output "
             "for the cause, and restart all of them."
         )
 

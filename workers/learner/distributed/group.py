@@ -87,7 +87,7 @@ class RankGroup:
         if blind := [rank for rank, sees in zip(self.calls.channel.ranks, seen, strict=True) if not sees]:
             raise ConfigError(
                 f"Ranks {blind} cannot see the checkpoint folder {self.folder}. Use a file system that all ranks "
-                "share, or one learner per machine."
+                "share, or one worker per machine."
             )
 
     def check(self) -> None:
@@ -110,7 +110,7 @@ class RankGroup:
                     raise ConfigError(
                         f"The optimizer state of {name!r} is {expected} on rank {first}, but {keys} on rank {rank}, so "
                         "it cannot be checkpointed. Use an optimizer with the same state on all ranks, or start this "
-                        "learner without a checkpoint folder."
+                        "worker without a checkpoint folder."
                     )
 
     def _with_whole_digest(self, spec: TensorSpec) -> TensorSpec:

@@ -47,7 +47,7 @@ class Layout:
         if len({report.learner for report in reports}) > 1:
             names = {report.rank: report.learner for report in reports}
             raise ConfigError(
-                f"The ranks of one model have different learner names: {names}. They form one learner, so give all "
+                f"The ranks of one model have different worker names: {names}. They form one worker, so give all "
                 "the same name."
             )
         self.specs: dict[str, TensorSpec] = {}

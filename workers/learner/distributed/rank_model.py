@@ -361,7 +361,7 @@ class RankModel:
         """Restore this rank's part of the checkpoint that the leader has verified, as `InnerOptimizers.load` does."""
         checkpoint = read_verified(Path(folder))
         if checkpoint is None or checkpoint.stamp != stamp:
-            raise StoreError(f"The checkpoint in {folder} changed while the ranks read it. Restart this learner.")
+            raise StoreError(f"The checkpoint in {folder} changed while the ranks read it. Restart this worker.")
         checkpoint = for_this_rank(checkpoint, self.tensors, self._optimizers)
         check_saved(self.tensors.local_parameters, checkpoint.buffers)
         differences = self.inner.load(checkpoint.optimizer_state, checkpoint.shadows)

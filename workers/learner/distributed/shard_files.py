@@ -130,7 +130,7 @@ def _pack_part(value: Any, parameter: Tensor, path: str) -> Any:
     if isinstance(value, dict) or (isinstance(value, Tensor) and value.dim() > 0):
         raise ConfigError(
             f"The optimizer state {path} of a sharded parameter is not a dense DTensor, so it cannot be checkpointed. "
-            "Use another optimizer, or start this learner without a checkpoint folder."
+            "Use another optimizer, or start this worker without a checkpoint folder."
         )
     return pack(value, path)
 

@@ -87,9 +87,9 @@ class OwnSchedule:
             gc.collect()  # it may be left over from an earlier phase of the script
             if names := self._find_others(marked):
                 raise UsageError(
-                    f"The optimizer has a scheduler that Learner was not given: {', '.join(names)}. Each learner takes "
+                    f"The optimizer has a scheduler that Learner was not given: {', '.join(names)}. Each worker takes "
                     "only a share of the steps, so the schedule would not reach its end. Pass scheduler=scheduler and "
-                    f"scheduler_steps=N to Learner, where N is {LENGTH}. If the schedule is meant for this learner's "
+                    f"scheduler_steps=N to Learner, where N is {LENGTH}. If the schedule is meant for this worker's "
                     f"own steps, or follows learner.progress, pass scheduler_steps={OWN_STEPS!r}."
                 )
         return marked

@@ -64,7 +64,7 @@ class BatchStream:
         try:
             self._batch = next(source)
         except StopIteration:
-            self._checks.refuse("The loader has failed, and its batch cannot be skipped. Restart the learner.")
+            self._checks.refuse("The loader has failed, and its batch cannot be skipped. Restart the worker.")
         self._drawn_at, self._num_offers = self._checks.num_parts, 0
 
     def _split(self, part_size: int | None) -> Any:

@@ -50,12 +50,12 @@ class PrivacyBudget:
                 learner.load_final_weights()
 
     Args:
-        engine: The `PrivacyEngine`, with the accountant `prv` or `rdp`. Starting the learner loads the steps of earlier
+        engine: The `PrivacyEngine`, with the accountant `prv` or `rdp`. Starting the worker loads the steps of earlier
             starts into its accountant.
         loader: The loader that `make_private` returned, with Poisson sampling.
         epsilon: The most that this site spends, over all starts and runs that use `ledger`.
         delta: The delta at which epsilon is computed.
-        ledger: File that records the steps taken. Defaults to `privacy.json` in the learner's checkpoint folder, with
+        ledger: File that records the steps taken. Defaults to `privacy.json` in the worker's checkpoint folder, with
             copies in `~/.local/state/isles/privacy`. A given file and the default continue each other's count.
         share: What may leave the site without noise, and so outside the guarantee: any of `buffers`, `metrics` (with
             the loss) and `validation`.
@@ -102,18 +102,18 @@ class PrivacyBudget:
                 `BatchMemoryManager` does. The optimizer takes one noisy step after the last part.
 
         Raises:
-            UsageError: If a batch is skipped, or the learner is not in a run.
+            UsageError: If a batch is skipped, or the worker is not in a run.
             ConfigError: If the argument is invalid.
         """
         if max_physical_batch_size is not None:
             _count("max_physical_batch_size", max_physical_batch_size)
         if self.stream is None:
-            raise UsageError("privacy.batches() needs a started learner. Iterate inside `with Learner(...)`.")
+            raise UsageError("privacy.batches() needs a started Learner. Iterate inside `with Learner(...)`.")
         yield from self.stream.iterate(max_physical_batch_size)
 
     @property
     def epsilon_spent(self) -> float:
-        """The epsilon of all steps so far. It includes earlier starts once the learner has started. Slow to compute."""
+        """The epsilon of all steps so far. It includes earlier starts once the worker has started. Slow to compute."""
         return epsilon_of(self.engine.accountant, self.engine.accountant.history, self.delta)
 
 

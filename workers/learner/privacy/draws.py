@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from isles.proto.errors import UsageError
 
 NOT_A_DRAW: Final = (
-    "This step's batch was not drawn from the loader of the PrivacyBudget after the learner started, or it is not the "
+    "This step's batch was not drawn from the loader of the PrivacyBudget after the Learner started, or it is not the "
     "next whole sample. Iterate over privacy.batches() inside the `with` block, and use each batch once, in order and "
     "with all its rows, even an empty one. With BatchMemoryManager, write `for batch in parts`, not "
     "`next(iter(parts))`."

@@ -69,7 +69,7 @@ class PrivacyGuard:
         if accountant.history not in ([], history) or (has_gradients and not history):
             raise ConfigError(
                 f"The model or the PrivacyEngine has seen steps that differ from the privacy ledger {ledger.path}. "
-                "Take no step before the learner starts, and do not load the accountant from a checkpoint: the ledger "
+                "Take no step before the Learner starts, and do not load the accountant from a checkpoint: the ledger "
                 "restores it."
             )
         accountant.history = list(history)
@@ -171,7 +171,7 @@ class PrivacyGuard:
 
     def _check_generators(self) -> None:
         if self._generators and self._generators != [self._optimizer.generator, self._sampler.generator]:
-            raise UsageError("The generator of the noise or the sampler was replaced. Leave both to the learner.")
+            raise UsageError("The generator of the noise or the sampler was replaced. Leave both to the Learner.")
 
     def _refresh(self) -> None:
         """Renew the generators for each step, so that learning the state of one step reveals no other."""

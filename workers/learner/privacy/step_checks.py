@@ -71,7 +71,7 @@ class StepChecks:
     @contextmanager
     def _refusing(self) -> Iterator[None]:
         if self._refusal is not None:
-            raise UsageError(f"An earlier step was refused, so restart the learner. {self._refusal}")
+            raise UsageError(f"An earlier step was refused, so restart the worker. {self._refusal}")
         try:
             yield
         except UsageError as error:

@@ -198,7 +198,7 @@ class SyncExecutor:
     def _inconsistency_error(self) -> Exception:
         """Return the error for use after an interrupted call, when a contribution could undo other learners' work."""
         return self._mailbox.failure or UsageError(
-            f"A step of learner {self._machine.learner} was interrupted halfway, so its sync state and parameters may "
+            f"A step of worker {self._machine.learner} was interrupted halfway, so its sync state and parameters may "
             "disagree. Restart this process from the last checkpoint."
         )
 
@@ -213,7 +213,7 @@ class SyncExecutor:
             return
         timer = StallTimer(self._await_seconds, self._clock.now, self._comm_thread.traffic.moved)
         while self._awaited and not self._should_stop():
-            self._wait(timer, f"the version with this learner's contribution to fragment {min(self._awaited)}")
+            self._wait(timer, f"the version with this worker's contribution to fragment {min(self._awaited)}")
             self.dispatch_events()
             self._awaited.clear()
             self.dispatch(Boundary())
@@ -437,7 +437,7 @@ class SyncExecutor:
         name = self._optimizers.name
         if checkpoint.optimizer_name != name:
             raise ConfigError(
-                f"The checkpoint of learner {checkpoint.learner} has the state of {checkpoint.optimizer_name}, but "
+                f"The checkpoint of worker {checkpoint.learner} has the state of {checkpoint.optimizer_name}, but "
                 f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder. "
                 f"{KEEP_LEDGER}"
             )

@@ -27,7 +27,7 @@ def remembering(check_model: Callable[[], None], folder: Path | None, store: str
         noted = path.read_text(encoding="utf-8", errors="replace")
     if noted.startswith(heading := f"{store}\n"):
         raise ManifestError(
-            f"This learner has failed before: {noted.removeprefix(heading)} If the script no longer does that, delete "
+            f"This worker has failed before: {noted.removeprefix(heading)} If the script no longer does that, delete "
             f"{path} to resume."
         )
 

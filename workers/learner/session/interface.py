@@ -98,9 +98,9 @@ class LearnerSession(Protocol):
 
 def not_started(label: str) -> UsageError:
     """Return the error for a call that needs a started learner."""
-    return UsageError(f"Learner {label} has not been started. Use it inside a `with learner:` block.")
+    return UsageError(f"Worker {label} has not been started. Use it inside a `with learner:` block.")
 
 
 def already_left(label: str) -> UsageError:
     """Return the error for a call that needs a learner that is still in its run."""
-    return UsageError(f"Learner {label} has left the run. Create a new Learner to continue training.")
+    return UsageError(f"Worker {label} has left the run. Create a new Learner to continue training.")

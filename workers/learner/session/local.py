@@ -120,7 +120,7 @@ class LocalSession(LearnerSession):
         if self.is_started or (topology := self.find_topology()) is None:
             return 0, 1
         if len(topology.linked) < len(topology.ranks):
-            raise UsageError("The data ranks of this process_group are not known yet. Start the learner first.")
+            raise UsageError("The data ranks of this process_group are not known yet. Start the Learner first.")
         return topology.data_index, len(topology.data_ranks)
 
     def find_topology(self) -> Topology | None:
@@ -170,7 +170,7 @@ class LocalSession(LearnerSession):
         is_first_step = self._parts is not None and not self._parts.own_progress.counters.steps
         if is_first_step and (topology := self.find_topology()):
             raise UsageError(
-                f"The model was wrapped for ranks {topology.ranks} after learner {self.label} started, so they would "
+                f"The model was wrapped for ranks {topology.ranks} after worker {self.label} started, so they would "
                 "drift apart. Start the Learner after DistributedDataParallel, fully_shard or accelerator.prepare."
             )
         self.take_step(report())
@@ -259,7 +259,7 @@ class LocalSession(LearnerSession):
             self._has_announced_scaling = True
             text = (
                 f"Step scaling has begun: optimizer.step() uses {scaler.factor:.3g} times your learning rate, because "
-                "the learners' steps are averaged. The factor follows their work. To turn it off, pass "
+                "the workers' steps are averaged. The factor follows their work. To turn it off, pass "
                 f"--no-sync.step-scaling to `isles up`, or to {advised('change')} while the run is stopped. A script "
                 "that starts a new run can set ISLES_SYNC__STEP_SCALING=false."
             )

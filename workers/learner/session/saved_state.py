@@ -33,5 +33,5 @@ def parse_state(state: Mapping[str, Any]) -> SavedState:
     except ValidationError as error:
         fault = error.errors(include_url=False, include_input=False)[0]
         raise UsageError(
-            f"Invalid learner state ({place_of(fault['loc'])}: {fault['msg']}). Pass the result of state_dict()."
+            f"Invalid worker state ({place_of(fault['loc'])}: {fault['msg']}). Pass the result of state_dict()."
         ) from error

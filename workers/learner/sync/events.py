@@ -250,7 +250,7 @@ def log_reset(learner: str, fragment: int, tokens: int, reason: str) -> Log:
 def log_rolled_back(learner: str) -> Log:
     """Build the warning for a learner that has followed a rollback."""
     text = (
-        f"The run was rolled back. Learner {learner} dropped its unmerged work and its optimizer state, and continues "
+        f"The run was rolled back. Worker {learner} dropped its unmerged work and its optimizer state, and continues "
         "from the restored weights."
     )
     return Log("warning", "learner.rolled_back", {"learner": learner, "text": text})
@@ -259,7 +259,7 @@ def log_rolled_back(learner: str) -> Log:
 def log_unused(learner: str) -> Log:
     """Build the warning for work that the broker settled as unused."""
     text = (
-        f"The run had already finished when the work of learner {learner} arrived, so that work is not used and the "
+        f"The run had already finished when the work of worker {learner} arrived, so that work is not used and the "
         "run's model is unchanged. To train further, raise the budget with " + advised("change") + "."
     )
     return Log("warning", "work.unused", {"learner": learner, "text": text})
@@ -277,13 +277,13 @@ def log_applied(learner: str, fragment: int, version: int, base_version: int | N
 
 def stop_before_newer_incarnation(learner: str) -> Stop:
     """Build the Stop for a learner whose ID was taken over by another process."""
-    return Stop(is_fenced=True, text=f"Stopping because a newer incarnation of learner {learner} exists.")
+    return Stop(is_fenced=True, text=f"Stopping because a newer incarnation of worker {learner} exists.")
 
 
 def stop_before_older_store(learner: str, fragment: int, version: int, head: int) -> Stop:
     """Build the Stop for a checkpoint that is ahead of the store and so belongs to another one."""
     text = (
-        f"Learner {learner} has version {version} of fragment {fragment} in its checkpoint, but the broker's newest is "
+        f"Worker {learner} has version {version} of fragment {fragment} in its checkpoint, but the broker's newest is "
         f"{head}: its store is older or belongs to another run. Give the broker the right store. If that is lost, "
         f"{EXPORT_FIRST}. Then give this worker an empty checkpoint folder. {KEEP_LEDGER}"
     )

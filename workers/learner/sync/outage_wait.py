@@ -17,7 +17,7 @@ NOTICE_SECONDS: Final = 2.0
 """Length of a wait after which the learner says why. An outer that starts with the workers causes shorter ones."""
 CAUSES: Final[Mapping[str, str]] = {
     "outer": "no outer is running. Start one",
-    "learners": "fewer learners are live than outer.require_learners. Start more, or lower that setting",
+    "learners": "fewer workers are live than outer.require_learners. Start more, or lower that setting",
     "broker": "the broker does not answer. Check it, the link and any relay with " + advised("doctor"),
     "transfers": "its uploads or downloads do not move. Check the link and any relay with " + advised("doctor"),
     "overdue": "its round is overdue. " + advised("status") + " may say why",
@@ -78,7 +78,7 @@ class OutageWait:
             return []
         self._explained = cause
         text = (
-            f"Learner {learner} waits, so that unmerged work does not spend the run's budget: "
+            f"Worker {learner} waits, so that unmerged work does not spend the run's budget: "
             + CAUSES.get(cause, CAUSES["overdue"])
             + ". Training continues once the work is merged."
         )

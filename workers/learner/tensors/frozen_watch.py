@@ -103,11 +103,11 @@ class FrozenWatch:
                 "local_tensors, or hold it as finite floats, in a new run."
             )
         return ManifestError(
-            f"Parameter {name!r} is frozen and was changed, so it differs between learners and is not in the result. "
+            f"Parameter {name!r} is frozen and was changed, so it differs between workers and is not in the result. "
             + (
-                "An optimizer trains it: unfreeze it before the learner starts, in a new run. You may freeze it after."
+                "An optimizer trains it: unfreeze it before the Learner starts, in a new run. You may freeze it after."
                 if name in self._stepped
-                else "If an optimizer trains it, unfreeze it before the learner starts. Otherwise make it a buffer "
+                else "If an optimizer trains it, unfreeze it before the Learner starts. Otherwise make it a buffer "
                 "(register_buffer), which is merged and checkpointed, or name it in local_tensors, in a new run."
             )
         )

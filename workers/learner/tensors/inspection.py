@@ -160,7 +160,7 @@ def describe(
     for name, slot in sorted(slots.items()):
         if isinstance(slot.tensor, UninitializedBuffer) or (slot.tensor.is_meta and not allow_meta):
             raise ManifestError(
-                f"Buffer {name!r} has no values yet. Materialise the model before starting the learner."
+                f"Buffer {name!r} has no values yet. Materialise the model before starting the Learner."
             )
     parameters = _describe_parameters(model, sorted(named.items()), owners, aliases)
     buffers = _describe_buffers(slots, roles, owners, aliases)
@@ -267,7 +267,7 @@ def _describe_parameters(
 
 def _check_parameter(name: str, parameter: nn.Parameter) -> None:
     if isinstance(parameter, UninitializedParameter) or parameter.device.type == "meta":
-        raise ManifestError(f"Parameter {name!r} has no values yet. Materialise the model before starting the learner.")
+        raise ManifestError(f"Parameter {name!r} has no values yet. Materialise the model before starting the Learner.")
     if parameter.layout != torch.strided:
         raise ManifestError(
             f"Parameter {name!r} is sparse ({parameter.layout}). Make it dense; sparse gradients, as from "

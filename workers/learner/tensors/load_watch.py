@@ -111,8 +111,8 @@ class LoadWatch:
             return
         if names := self._trained_on or self._in_effect():
             raise UsageError(
-                f"load_state_dict changed parameter {min(names)!r} after the learner started, and the run would take "
-                "the change for training. Load weights before starting the learner, or call drain() before loading. "
+                f"load_state_dict changed parameter {min(names)!r} after the Learner started, and the run would take "
+                "the change for training. Load weights before starting the Learner, or call drain() before loading. "
                 "To swap them temporarily, call wait_for_snapshot() first and restore them before the next step."
             )
         self._own.clear()

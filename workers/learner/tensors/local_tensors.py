@@ -55,7 +55,7 @@ def check_patterns(patterns: Sequence[str], names: Collection[str], *, has_share
         raise ManifestError(f"The pattern {pattern!r} of local_tensors matches no tensor of the model. {remedy}")
     if patterns and not has_shared_parameters:
         raise ManifestError(
-            f"local_tensors = {list(patterns)} matches every trainable parameter, so the learners would share nothing. "
+            f"local_tensors = {list(patterns)} matches every trainable parameter, so the workers would share nothing. "
             "Use narrower patterns."
         )
 
@@ -66,7 +66,7 @@ def check_finite(parameters: Mapping[str, Tensor]) -> None:
         if parameter.requires_grad and not bool(torch.isfinite(local(parameter).detach()).all()):
             raise NonFiniteError(
                 f"The local tensor {name!r} holds NaN or infinity, and the run has no copy to reset it to. Restart "
-                "this learner from its last checkpoint, and check its data and learning rate."
+                "this worker from its last checkpoint, and check its data and learning rate."
             )
 
 

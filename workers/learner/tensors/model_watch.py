@@ -19,7 +19,7 @@ from isles.workers.learner.tensors.inspection import ModelTensors, check_optimiz
 from isles.workers.learner.tensors.local_tensors import is_local
 from isles.workers.learner.tensors.names import named_tensors, renamer
 
-REMEDY: Final = "Unfreeze, replace, resize or cast layers before starting, identically in all learners."
+REMEDY: Final = "Unfreeze, replace, resize or cast layers before starting, identically in all workers."
 PERIOD_STEPS: Final = 32
 """Sampling waits for the device, so it happens only in the first SAMPLED_STEPS of this many steps."""
 SAMPLED_STEPS: Final = 3
@@ -80,7 +80,7 @@ class ModelWatch:
             if self._left_out is not None:
                 name, kind = self._left_out
                 raise ManifestError(
-                    f"Parameter {name!r} is trained by an optimizer, {kind}, that the learner was not given, so its "
+                    f"Parameter {name!r} is trained by an optimizer, {kind}, that the Learner was not given, so its "
                     "state would be lost at a restart. Pass all optimizers as a list: Learner(model, [first, second])."
                 )
             if phase == 1 or self._moving:
@@ -136,7 +136,7 @@ class ModelWatch:
         self._moving = {key: one for key, one in found.items() if phase == 1 or not one.equal(last.get(key, one))}
         if self._moving and phase >= SAMPLED_STEPS:
             raise ManifestError(
-                f"Buffer {min(self._moving)[0]!r} changes in every step, but had no values when the learner started, "
+                f"Buffer {min(self._moving)[0]!r} changes in every step, but had no values when the Learner started, "
                 "so it is neither merged nor in the result. Create it before, for example with one forward pass, in a "
                 "new run. If it is a cache, register it with persistent=False."
             )
@@ -155,17 +155,17 @@ class ModelWatch:
         for name, one in named.items():
             if isinstance(one, nn.Parameter) and one.requires_grad and id(one) not in trained:
                 raise ManifestError(
-                    f"Parameter {name!r} is a tensor that was frozen or absent when the learner started, so it is not "
+                    f"Parameter {name!r} is a tensor that was frozen or absent when the Learner started, so it is not "
                     f"synchronised. {REMEDY}"
                 )
         buffers = {name: slot.tensor for name, slot in self._described.buffers.items()}
         for name, one in (self._parameters | buffers).items():
             if named.get(name) is not one:
-                raise ManifestError(f"Tensor {name!r} was removed or replaced after the learner started. {REMEDY}")
+                raise ManifestError(f"Tensor {name!r} was removed or replaced after the Learner started. {REMEDY}")
         for name, (shape, dtype, _) in self._initial_forms.items():
             if (named[name].shape, named[name].dtype) != (shape, dtype):
                 raise ManifestError(
-                    f"Parameter {name!r} was {dtype} of shape {tuple(shape)} when the learner started and has become "
+                    f"Parameter {name!r} was {dtype} of shape {tuple(shape)} when the Learner started and has become "
                     f"{named[name].dtype} of shape {tuple(named[name].shape)}. {REMEDY}"
                 )
 

@@ -118,7 +118,7 @@ def pack(value: Any, path: str) -> Any:
             return copy  # with its strides, since fused and 8-bit kernels read it as flat memory
     raise ConfigError(
         f"The optimizer state {path}, a {type(value).__name__}, cannot be checkpointed. Use an optimizer whose state "
-        "is tensors and numbers, or start this learner without a checkpoint folder."
+        "is tensors and numbers, or start this worker without a checkpoint folder."
     )
 
 

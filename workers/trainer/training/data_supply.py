@@ -304,7 +304,7 @@ class StreamSupply(Supply):
         self._deadline = min(self._deadline, now + timeout)
         if now >= self._deadline:
             raise UnreachableError(
-                f"Learner {self._name} got no data shard within {timeout:g} s. The broker is unreachable, or other "
-                "learners hold all shards. Start fewer learners, or lower worker.num_shards."
+                f"Worker {self._name} got no data shard within {timeout:g} s. The broker is unreachable, or other "
+                "workers hold all shards. Start fewer workers, or lower worker.num_shards."
             )
         return False

@@ -100,7 +100,7 @@ class StepWatchdog:
 
     def _exit(self, seconds: int, frame: FrameType) -> None:
         text = (
-            f"Learner {self._learner} has hung in a step for {seconds} s, and exits to be restarted. The event "
+            f"Worker {self._learner} has hung in a step for {seconds} s, and exits to be restarted. The event "
             "step.hung in its log shows where. If this recurs, check its device and its data loader."
         )
         try:

@@ -294,7 +294,7 @@ class _Worker:
             if not learner.drain() and budget_reached:
                 # After a supervisor restarts this worker, it submits the checkpoint's work.
                 raise UnreachableError(
-                    f"The budget is reached, but the last work of learner {self.identity.name} was not merged within "
+                    f"The budget is reached, but the last work of worker {self.identity.name} was not merged within "
                     f"{self.settings.drain_timeout_seconds:g} s. Restart this worker once the broker and outer are "
                     "running."
                 )

@@ -63,7 +63,7 @@ def test_learner_churn_does_not_exhaust_the_quota(
         if number % 3 == 2:
             _, refused = join_as(broker, 99, public)
             assert isinstance(refused, Error)
-            assert "3 learners of the key service are live, were seen within 3 h" in refused.text
+            assert "3 workers of the key service are live, were seen within 3 h" in refused.text
             wait(broker)
             if number % 2:
                 broker.restart()
@@ -247,7 +247,7 @@ def test_an_archived_learner_keeps_its_identity(
     impostor = broker.client("worker", client.id, "b2" * 8, key=public("s"))
     assert isinstance(impostor.join(), Error), "its id still needs its token"
     assert isinstance(broker.client("worker", "", "a1" * 8, key=public("s")).join(), Error)
-    assert not broker.router.state.membership.is_active(client.id), "a refused join does not reactivate the learner"
+    assert not broker.router.state.membership.is_active(client.id), "a refused join does not reactivate the worker"
     later = broker.client("worker", client.id, "b2" * 8, key=public("s"))
     assert isinstance(later.join(rejoin=welcome.rejoin), Welcome)
     assert isinstance(later.ask(AskHeads()), Heads)

@@ -321,7 +321,7 @@ def test_offers_per_minute_are_bounded(
     answer = first.ask(Offer(contribution=contribute(first, 5)))
     assert isinstance(answer, RetryAfter)
     assert ("offers_per_minute_max" in answer.reason, answer.seconds) == (True, 40.0)
-    assert not isinstance(second.ask(Offer(contribution=contribute(second, 0))), RetryAfter), "the limit is per learner"
+    assert not isinstance(second.ask(Offer(contribution=contribute(second, 0))), RetryAfter), "the limit is per worker"
     broker.now += 40.0
     assert not isinstance(first.ask(Offer(contribution=contribute(first, 5))), RetryAfter)
 

@@ -37,7 +37,7 @@ Contribute = Callable[..., Contribution]
 Payload = Callable[[FakeClient, int], bytes]
 Offered = Callable[..., Contribution]
 
-REASON = "learner us-1, fragment 0: tensor a is not finite"
+REASON = "worker us-1, fragment 0: tensor a is not finite"
 
 
 @pytest.fixture
@@ -220,7 +220,7 @@ def test_unquarantine_takes_effect_at_once(
 def test_unquarantine_of_an_unknown_learner_fails(broker: BrokerHarness, join_as: Callable[..., FakeClient]) -> None:
     answer = join_as("a", "operator", "operator").ask(Pardon(learner="nobody"))
     assert isinstance(answer, Error)
-    assert (answer.code, "no learner nobody" in answer.text) == ("not-found", True)
+    assert (answer.code, "no worker nobody" in answer.text) == ("not-found", True)
 
 
 def test_rejections_are_reported_during_quarantine(

@@ -154,7 +154,7 @@ def test_a_learner_that_was_lost_is_no_longer_said_to_train(case):
         case.commit("a", training=("a", "b"))
     case.commit("a", training=("a",))
     [alert] = [one for one in case.warnings.infos() if one.name == "learner.alone"]
-    assert "no other learner trains" in alert.text
+    assert "no other worker trains" in alert.text
 
 
 def test_learners_that_take_turns_are_not_alone(case: AlertsHarness) -> None:

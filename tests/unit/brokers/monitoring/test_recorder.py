@@ -97,7 +97,7 @@ def events(view):
 
 def test_reports_become_metrics_and_curves(run):
     view = run.go(6)
-    assert view.health.summary == "Training on 2 learners in 2 regions."
+    assert view.health.summary == "Training on 2 workers in 2 regions."
     assert [(one.device, one.loss, one.metrics) for one in view.learners] == [
         ("H100", loss, {"<b>": 1e38}) for loss in (1, 3)
     ]
@@ -142,7 +142,7 @@ def test_spot_churn_is_healthy_and_folded_until_half_of_the_learners_are_lost(ru
     console = Console(width=120, record=True)
     console.print(Group(*render(run.view())))
     table, _ = console.export_text().split("not shown: 8 silent")
-    assert "3 of 3 learners working" in table
+    assert "3 of 3 workers working" in table
     assert run.view().num_learners_peak <= 4, "a replacement may overlap for two heartbeats"
     states = [word for word in table.split() if word in ("training", "silent")]
     assert states[-6:] == ["training"] * 3 + ["silent"] * 3

@@ -97,7 +97,7 @@ def test_the_bare_command_shows_or_names_the_default_run(flags, is_running, tmp_
 def test_tables_list_every_learner_fragment_lease_and_metric(status: Status) -> None:
     text = text_of(status)
     for part in (
-        "run demo", "50.0 % done", "1 of 1 learner working", "2 pending", "us-0", "eu-0", "gone", "2.0 s",
+        "run demo", "50.0 % done", "1 of 1 worker working", "2 pending", "us-0", "eu-0", "gone", "2.0 s",
         "1 min 40 s", "outer", "other, expired", "validation_loss 2.5000", "1 min 00 s",
     ):  # fmt: skip
         assert part in text, part

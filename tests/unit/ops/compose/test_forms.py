@@ -98,8 +98,8 @@ def test_a_command_takes_its_forms_from_the_share_and_leaves_the_users_words(tmp
     monkeypatch.setenv("CONTAINER_ROOT", str(tmp_path))
     assert run(["unquarantine", "`isles status`"]) == 2
     assert capsys.readouterr().err == (
-        "isles: '`isles status`' is not a valid learner ID. "
-        "`docker compose -p two exec broker isles status` lists the learners.\n"
+        "isles: '`isles status`' is not a valid worker ID. "
+        "`docker compose -p two exec broker isles status` lists the workers.\n"
     )
 
 

@@ -187,7 +187,7 @@ def test_the_dashboard_loads_no_tensor_library():
 @pytest.mark.parametrize(("seconds", "num_lines"), [(5, 0), (60, 2)])
 def test_only_a_long_silence_of_the_broker_is_logged(capsys, seconds, num_lines):
     clock = ManualClock()
-    healthy = RunView("broker", Health("healthy", "Training on 2 learners."))
+    healthy = RunView("broker", Health("healthy", "Training on 2 workers."))
     views = [*[RunView("broker", Health("unreachable", "No answer."))] * seconds, healthy, healthy]
 
     def wait(*_):

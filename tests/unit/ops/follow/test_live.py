@@ -197,7 +197,7 @@ def test_running_worker_has_the_state_that_isles_status_shows(presence, is_live,
 def test_missing_processes_are_reported_except_during_shutdown(view):
     status = view.status.changed(num_required=2, fragments=())
     view.run = run_view(status)
-    assert progress_line(view, 50.0).endswith("The run is starting. Rounds wait: 1 of 2 required learners are live.")
+    assert progress_line(view, 50.0).endswith("The run is starting. Rounds wait: 1 of 2 required workers are live.")
     view.run = run_view(status.changed(uptime_seconds=100))
     assert progress_line(view, 50.0).endswith("1 warning: learners.missing")
     assert "learners.missing: Rounds wait: 1 of 2" in text_of(render(view, 50.0))
@@ -289,7 +289,7 @@ def test_line_display_keeps_a_burst_of_events(view: ProgressView) -> None:
     display = LineDisplay(console)
     display.update(view, 50.0)
     for number in range(40):
-        view.note(51.0, f"learner {number} died")
+        view.note(51.0, f"worker {number} died")
     display.update(view, 51.0)
     assert isinstance(console.file, io.StringIO)
     assert console.file.getvalue().count("died") == 40

@@ -532,5 +532,5 @@ def test_a_refused_copy_fails_the_run_unless_it_started_in_mid_run(error: str, i
     if is_late:
         harness.handle(Observed(0.5, 7, harness.now))
         harness.handle(ChildExited("us-0", -9))
-    harness.handle(ChildExited("us-0", 1, f"{error}: This learner differs."))
+    harness.handle(ChildExited("us-0", 1, f"{error}: This worker differs."))
     assert (harness.policy.status, harness.policy.culprit) == ((None, "") if is_late else ("failed", "us-0"))

@@ -72,7 +72,7 @@ def test_a_learner_without_a_host_name_has_no_place():
 
 def test_a_removed_region_is_no_warning_and_is_not_counted():
     view = view_of("left", has_relay_left=True)
-    assert (view.health.summary, view.health.findings) == ("Training on 1 learner in 1 region.", ())
+    assert (view.health.summary, view.health.findings) == ("Training on 1 worker in 1 region.", ())
     assert "relay-eu" not in text_of(view)
     assert [region["relays"] for region in state_document(view)["regions"]] == [[], []]
     assert view_as_json(view)["relays"][0]["has_left"]

@@ -46,7 +46,7 @@ def test_alert_line_has_name_subject_age_and_text(status: Status) -> None:
 def test_rounds_that_wait_for_required_learners_come_first(status: Status) -> None:
     assert alert_lines(status.model_copy(update={"num_required": 1})) == alert_lines(status)
     first = alert_lines(status.model_copy(update={"num_required": 2}))[0]
-    assert first.startswith("learners.missing: Rounds wait: 1 of 2 required learners are live.")
+    assert first.startswith("learners.missing: Rounds wait: 1 of 2 required workers are live.")
     over = status.model_copy(update={"num_required": 2, "progress": 1.0})
     assert alert_lines(over) == alert_lines(status)  # workers exit once the run has finished
 

@@ -210,7 +210,7 @@ def test_whitening_begins_once_the_weights_have_moved(start, choose, rows, learn
         ({"count": 1}, 1),
         ({"is_buffers": True}, 1),
     ],
-    ids=["long", "36 rounds", "30 rounds", "low rate", "one learner", "buffers"],
+    ids=["long", "36 rounds", "30 rounds", "low rate", "one worker", "buffers"],
 )
 def test_the_whole_residual_stays_where_learners_cannot_correct_the_error(choose, situation, share):
     assert residual_share(choose(features=AUTOMATIC, **situation)) == share

@@ -65,7 +65,7 @@ def test_merging_pauses_below_three_learners_and_names_the_setting(harness, rows
     harness.pass_screen(*rows[:2])
     assert not harness.has(Merge)
     [missing] = [one for one in harness.logged if one.event == "learners.missing"]
-    assert "2 of 3 required learners are live (sync.bounded_influence)" in missing.fields["text"]
+    assert "2 of 3 required workers are live (sync.bounded_influence)" in missing.fields["text"]
 
 
 @pytest.mark.parametrize(("num_merged", "num_live"), [(2, 3), (5, 8), (8, 8)])

@@ -44,7 +44,7 @@ def test_a_large_outlier_is_rejected_and_the_rest_merged(
     measure(harness, rows, 1.0, 1.0, 1000.0, 1.0)
     [rejection] = harness.one(RejectContributions).rejections
     assert (rejection.id, rejection.kind) == (rows[2].id, "norm")
-    assert rejection.reason.startswith("learner c, fragment 0: ")
+    assert rejection.reason.startswith("worker c, fragment 0: ")
     harness.wait(harness.grace_seconds)
     assert [one.id.learner for one in harness.one(Merge).plan.contributions] == ["a", "b", "d"]
 

@@ -57,7 +57,7 @@ def test_a_value_that_is_not_finite_names_learner_fragment_and_tensor(
     value: float, place: int, tensor: str, contribution: Contribution
 ) -> None:
     reason = screen_payload(contribution, payload_with(value, place), slices=SLICES, sync=SYNC).reason
-    assert "learner eu-1, fragment 0" in reason
+    assert "worker eu-1, fragment 0" in reason
     assert f"tensor {tensor} is not finite" in reason
 
 
@@ -74,7 +74,7 @@ def test_a_value_that_is_not_finite_names_learner_fragment_and_tensor(
 )
 def test_an_invalid_payload_is_refused_with_a_reason(payload: bytes, contribution: Contribution) -> None:
     reason = screen_payload(contribution, payload, slices=SLICES, sync=SYNC).reason
-    assert reason.startswith("learner eu-1, fragment 0: ")
+    assert reason.startswith("worker eu-1, fragment 0: ")
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_an_invalid_payload_is_refused_with_a_reason(payload: bytes, contributio
 )
 def test_invalid_metadata_is_refused(changes: dict[str, Any], word: str, contribution: Contribution) -> None:
     reason = screen_metadata(contribution.model_copy(update=changes), head_version=3, slices=SLICES, sync=SYNC)
-    assert reason.startswith("learner eu-1, fragment 0: ")
+    assert reason.startswith("worker eu-1, fragment 0: ")
     assert word in reason
 
 
@@ -133,5 +133,5 @@ def test_a_malformed_report_of_the_decay_is_rejected(contribution, report):
     def reason(decay):
         return screen_metadata(contribution.changed(decay=decay), head_version=3, slices=SLICES, sync=SYNC)
 
-    assert "learner eu-1, fragment 0: its report of the weight decay is invalid" in reason(report)
+    assert "worker eu-1, fragment 0: its report of the weight decay is invalid" in reason(report)
     assert reason(pack_decay([1.0, 0.5])) == ""

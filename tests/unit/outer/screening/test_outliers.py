@@ -271,7 +271,7 @@ def test_a_hundredfold_delta_is_rejected_in_the_first_round(num_honest: int) -> 
     assert (name.learner, fault.kind) == ("loud", "norm")
     assert "100 times the baseline for 10 steps; the limit is 30 times" in fault.text
     [rejection] = decision.rejections
-    assert (rejection.kind, rejection.reason) == ("norm", f"learner loud, fragment 0: {fault.text}")
+    assert (rejection.kind, rejection.reason) == ("norm", f"worker loud, fragment 0: {fault.text}")
 
 
 def test_two_learners_are_screened_by_their_history() -> None:

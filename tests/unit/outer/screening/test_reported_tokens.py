@@ -176,4 +176,4 @@ def test_a_clock_jump_admits_no_absurd_token_count(jumps: list[float]) -> None:
     )
     [fault] = simulation.merge([simulation.submit(overstater, tokens=round(1.01 * possible), seconds=1e9)])
     assert fault.startswith(f"{overstater.name}: its ")
-    assert "reported tokens bring the learner's total" in fault
+    assert "reported tokens bring the worker's total" in fault

@@ -406,7 +406,7 @@ def test_random_data_in_any_cell_is_refused_or_harmless(row: int, column: int, v
             3,
             (
                 "the frozen tensor 'norm.frozen' has different values in the two models. Frozen tensors are never "
-                "sent: load the same values on every learner, or register a computed table as a buffer. If the "
+                "sent: load the same values on every worker, or register a computed table as a buffer. If the "
                 "script computes weights, as PiSSA does, save the prepared model once and copy it"
             ),
         ),

@@ -195,7 +195,7 @@ class MixedStream(DataStream):
         """Describe the sources that have too few shards for the learners, by a key that names source and problem."""
         found = {}
         for feed in self._feeds:
-            size = f"Source {feed.label} has only {counted(feed.num_filled, 'part')} for {self._num_learners} learners"
+            size = f"Source {feed.label} has only {counted(feed.num_filled, 'part')} for {self._num_learners} workers"
             if feed.num_filled < self._num_learners:
                 effect = "wait for data" if len(self._feeds) == 1 else "train without it"
                 found[f"idle {feed.first}"] = (
@@ -297,7 +297,7 @@ class MixedStream(DataStream):
         feed.num_empty += 1
         if feed.num_empty == EMPTY_PASSES * feed.source.num_shards:
             self.warnings.append(
-                f"This learner found no example in {feed.num_empty:,} shards of source {feed.label}. Other learners "
+                f"This worker found no example in {feed.num_empty:,} shards of source {feed.label}. Other workers "
                 "read all its examples, or it has none. Add data, or store it as JSONL or as more files."
             )
 

@@ -211,12 +211,12 @@ def _few_shards_warning(label: str, listing: Listing, source: StreamedSource) ->
         for file in source.indivisible_files():
             if file.size > PART_BYTES_MAX:
                 return (
-                    f"Only one learner at a time can read {listing.store.place(file)}, and its other shards are "
+                    f"Only one worker at a time can read {listing.store.place(file)}, and its other shards are "
                     "empty. For more, store it as JSONL or text in UTF-8, or as parquet with many row groups."
                 )
     if source.num_shards >= SHARDS_PER_INTERLEAVED or source.parts.num_bytes <= source.num_shards * PART_BYTES_MAX:
         return ""
     return (
-        f"At most {counted(source.num_shards, 'learner')} can read {label} at a time, because a compressed file is "
+        f"At most {counted(source.num_shards, 'worker')} can read {label} at a time, because a compressed file is "
         "leased whole. For more, split or decompress its files."
     )

@@ -67,7 +67,7 @@ def test_damaged_merge_inputs_fail_only_their_readers(index: SqliteIndex) -> Non
 @pytest.mark.parametrize("reader", READERS_OF_ROWS)
 def test_a_damaged_row_is_named(reader: str, corrupt: bytes, index: SqliteIndex) -> None:
     index._do("UPDATE rows SET contribution = ?", corrupt)
-    with pytest.raises(DamagedEntryError, match="entry of learner us-1's row of fragment 0 in the index"):
+    with pytest.raises(DamagedEntryError, match="entry of worker us-1's row of fragment 0 in the index"):
         READERS_OF_ROWS[reader](index)
 
 

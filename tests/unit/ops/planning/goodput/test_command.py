@@ -90,7 +90,7 @@ def test_a_small_fleet_is_also_simulated_event_by_event(capsys: pytest.CaptureFi
     [
         (("--chips", "a lot"), "is not a list of chips"),
         (("--learners", "0"), "is not a list of learners"),
-        (("--chips", "10", "--learners", "16"), "16 learners cannot share 10 chips"),
+        (("--chips", "10", "--learners", "16"), "16 workers cannot share 10 chips"),
         (("--vary", "luck=1,2"), "the settings are"),
         (("--vary", "quorum=0,1"), "--vary quorum=0"),
         (("--chip-failure-years", "-1"), "must be a number above 0"),

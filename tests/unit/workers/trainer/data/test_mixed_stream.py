@@ -82,7 +82,7 @@ def test_surplus_shards_are_given_back_at_their_cursors_when_a_learner_joins():
 
 @pytest.mark.parametrize(
     ("num_shards", "num_learners", "text"),
-    [(2, 3, "2 parts for 3 learners, so some of them wait"), (5, 3, "do not mix"), (6, 3, ""), (1, 1, "")],
+    [(2, 3, "2 parts for 3 workers, so some of them wait"), (5, 3, "do not mix"), (6, 3, ""), (1, 1, "")],
 )
 def test_too_few_parts_for_the_learners_are_named(num_shards, num_learners, text):
     stream = stream_of(num_shards)

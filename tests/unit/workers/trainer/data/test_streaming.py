@@ -117,7 +117,7 @@ def test_one_large_file_has_many_shards(stream, write, name):
 @pytest.mark.parametrize("name", ["array.json", "wide.jsonl", "one-group.parquet", "groups.parquet", "a.jsonl"])
 def test_a_large_file_that_only_one_learner_can_read_gets_a_warning(stream, write, monkeypatch, name):
     monkeypatch.setattr("isles.workers.trainer.data.streaming.dataset.PART_BYTES_MAX", 50_000)
-    is_warned = "Only one learner" in " ".join(stream(write(name, FILES[name]), encoding="wide.*=utf-16").warnings)
+    is_warned = "Only one worker" in " ".join(stream(write(name, FILES[name]), encoding="wide.*=utf-16").warnings)
     assert is_warned == (name not in ("groups.parquet", "a.jsonl"))
 
 

@@ -46,7 +46,7 @@ def test_the_limit_follows_the_longest_step(watchdog, capfd, first, is_loading, 
         seconds_survived(watchdog, first)
     with watchdog.watching(is_loading=is_loading):
         assert seconds_survived(watchdog, 2000) == limit
-    assert "Learner us-0 has hung" in capfd.readouterr().err
+    assert "Worker us-0 has hung" in capfd.readouterr().err
 
 
 def test_a_first_step_hangs_only_if_it_stands_still(watchdog):
