@@ -510,12 +510,12 @@ def _tokens(evidence: Evidence, audit: VersionAudit) -> Finding:
 
 def _learners(evidence: Evidence, audit: VersionAudit) -> Finding:
     """Check that learners' versions never decrease, using the bases in merge records and the learners' logs."""
-    guarantee = "no learner applies an older version after a newer one"
+    guarantee = "no worker applies an older version after a newer one"
     entries = Counter(held.learner for held in evidence.held)
     if not audit.num_bases and not entries:
-        return _unknown(guarantee, evidence, "versions of learners")
+        return _unknown(guarantee, evidence, "versions of workers")
     learners = audit.learners.union(entries)
-    text = f"bases of {audit.num_bases} contributions and {entries.total()} log entries of {len(learners)} learners"
+    text = f"bases of {audit.num_bases} contributions and {entries.total()} log entries of {len(learners)} workers"
     return _finding(guarantee, [*audit.base_faults, *_held_faults(evidence)], text)
 
 

@@ -145,13 +145,13 @@ def test_unreadable_evidence_gives_unknown() -> None:
     assert found["rounds that were announced exist"].text == "no log"
     assert found["the tape replays bit by bit"].text == "no numpy"
     assert found["rows agree with recipes"].verdict == "unknown"
-    assert found["no learner applies an older version after a newer one"].verdict == "holds", (
+    assert found["no worker applies an older version after a newer one"].verdict == "holds", (
         "merge records have the bases"
     )
 
 
 def test_learner_check_is_unknown_only_without_merges_and_logs() -> None:
-    guarantee = "no learner applies an older version after a newer one"
+    guarantee = "no worker applies an older version after a newer one"
     young = Evidence(versions={0: (VersionEntry(0, 0, 0),)})
     assert verdicts(young)[guarantee] == "unknown"
     assert verdicts(held(young, HeldVersion("us-0", 1, 0, 0)))[guarantee] == "holds"
@@ -276,7 +276,7 @@ def test_table_has_plain_names_and_json_keeps_the_released_ones():
         "rows agree with recipes",
         "what relays handed over is at the broker",
         "tokens merged are the sum over the recipes",
-        "no learner applies an older version after a newer one",
+        "no worker applies an older version after a newer one",
         "restarts are counted",
         "the tape replays bit by bit",
     ]
