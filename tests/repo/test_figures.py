@@ -159,11 +159,11 @@ def test_the_claims_about_the_scorecard_follow_from_its_record():
     assert not absent_figures(README, stated)
 
 
-def test_the_worst_long_run_follows_from_its_record():
+def test_the_readmes_worst_long_run_follows_from_its_record():
     runs = [run for run in json.loads(read("benchmarks/quality/long_runs.json"))["runs"] if "workers=8" in run["key"]]
     ours = max(run["loss"] for run in runs if run["num_rounds"])
     parallel = min(run["loss"] for run in runs if not run["num_rounds"])
-    assert not absent(MANUAL, f"end at {ours:.3f}, which is {100 * (ours / parallel - 1):.1f} % above data parallel")
+    assert f"[{percent(ours / parallel - 1, 1)}]({MANUAL}#long-runs)" in read(README)
 
 
 @pytest.fixture

@@ -69,7 +69,7 @@ class SqlIndex(LearnerTables):
 
     @staticmethod
     def _row(found: Any) -> StoredRow:
-        what = f"learner {found[4]}'s row of fragment {found[5]}"
+        what = f"worker {found[4]}'s row of fragment {found[5]}"
         return StoredRow(decode(Contribution, found[0], what), *found[1:4])
 
     def row(self, learner: str, fragment: int) -> StoredRow | None:
