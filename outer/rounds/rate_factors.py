@@ -45,6 +45,9 @@ BOOST_COSINE: Final = 0.08
 """The boost rises above this, and falls below it. Half of it boosts tuned runs too, and gains low rates nothing."""
 BOOST_SPEED: Final = 4.0
 """Change of the boost's logarithm in a round, per unit of cosine."""
+SHORT_ROUND_STEPS: Final = 5
+SHORT_ROUND_MARGIN: Final = 0.2
+"""The inner optimizer's momentum outlasts five shorter rounds at any rate. `far` loses this for each step they lack."""
 LONG_ROUND_STEPS: Final = 60
 LONG_ROUND_MARGIN: Final = 0.1
 """Five such rounds can span half a run. `far` then counts as at least `near` less this margin."""
@@ -143,8 +146,10 @@ def _steps_of(recipe: MergeRecord) -> int:
 
 def _persistence(cosines: Cosines, recipe: MergeRecord, norms: Mapping[ContributionId, float | None]) -> float:
     """Return the cosine that the boost follows. An unknown `far` lets it rest."""
-    far = BOOST_COSINE if cosines.far is None else cosines.far
-    if _steps_of(recipe) >= LONG_ROUND_STEPS:
+    steps = _steps_of(recipe)
+    remembered = SHORT_ROUND_MARGIN * max(0, SHORT_ROUND_STEPS - steps)
+    far = BOOST_COSINE if cosines.far is None else cosines.far - remembered
+    if steps >= LONG_ROUND_STEPS:
         far = max(far, cosines.near - LONG_ROUND_MARGIN)
     return min(cosines.near, far, 0.0 if _is_dominated(recipe, norms) else 1.0)
 

@@ -208,6 +208,20 @@ def test_at_a_low_rate_step_scaling_gives_the_loss_of_one_worker_at_that_rate(mo
 
 
 @pytest.mark.long
+def test_the_boost_does_no_harm_to_a_tuned_run_with_rounds_of_three_steps(monkeypatch):
+    from benchmarks.quality.cases import ISLES, Sources, Trial, Workload
+    from benchmarks.quality.training import train
+
+    trial, sources = (
+        Trial(Workload("tiny", 0.016, "muon", num_steps=64), ISLES, 0.016, 2),
+        Sources(None, None, "", ROOT),
+    )
+    boosted = train(trial, sources).loss
+    monkeypatch.setattr("isles.outer.rounds.rate_factors.ADDED_GAIN_MAX", 0.0)
+    assert boosted < 1.02 * train(trial, sources).loss
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("data", "rate"), [("converged", 0.002), ("sine", 0.02)])
 def test_at_a_high_rate_step_scaling_does_no_harm(data, rate):
     from benchmarks.quality.cases import ISLES, UNSCALED

@@ -124,6 +124,13 @@ def test_long_rounds_need_to_keep_their_direction_only_for_two(start, steps, boo
     assert fragment.run(turning, 20)[-1].boost == boost
 
 
+@pytest.mark.parametrize(("steps", "share", "boost"), [(3, 0.3, 1), (10, 0.3, 2), (3, 3, 2)])
+def test_short_rounds_need_more_persistence_than_the_inner_momentum_gives(start, steps, share, boost):
+    fragment = start()
+    fragment.rows = [one.changed(steps=steps) for one in fragment.rows]
+    assert fragment.run(lambda version: noise(version) + share * DIRECTION, 20)[-1].boost == boost
+
+
 def test_a_run_with_few_rounds_is_boosted_sooner_and_through_its_momentum(start):
     fragment = start()
     fragment.rows = [one.changed(steps=120, tokens=TOKENS) for one in fragment.rows]
