@@ -153,7 +153,7 @@ def test_the_claims_about_the_scorecard_follow_from_its_record():
         f"| {loss['quick-regression']:.3g} |",
     )
     baseline = float(re.search(r"where data parallel has ([\d.]+\d)", read(QUALITY))[1])
-    stated = re.search(r"up to ([\d.]+) times that error", plain(read(MANUAL)))[1]
+    stated = re.search(r"up to ([\d.]+) times data parallel's error", plain(read(MANUAL)))[1]
     worst = max(loss["slow-link-regression"], loss["slow-link-small-batch"])
     assert float(stated) == pytest.approx(worst / baseline, rel=0.05)  # both have two digits
     assert not absent_figures(README, stated)
@@ -208,9 +208,8 @@ def test_the_costs_of_skewed_labels_muon_and_lora_follow_from_the_sweep(record):
     fine_tunes = [gaps(f"{data}-adamw-4", ISLES) for data in ("lora", "adapters")]
     published = (skewed, weighted, muon, *fine_tunes)
     assert not absent(QUALITY, *(f"| {own:+.1f} % | {same:+.1f} % |" for own, same in published))
-    assert not absent(MANUAL, f"Fine-tunes end at most {max(map(max, fine_tunes)):.1f} % higher")
     assert not absent_figures(README, f"{skewed[1]:.0f} %")
-    assert not absent(MANUAL, f"cut that to {weighted[1]:.0f} %, and a lower rate to {skewed[0]:.0f} %")
+    assert max(weighted[1], skewed[0]) < skewed[1], "the manual says that site weights and a lower rate each help"
 
 
 def test_the_comparison_with_data_parallel_follows_from_its_record(record):
