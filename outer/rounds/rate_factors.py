@@ -147,8 +147,9 @@ def _steps_of(recipe: MergeRecord) -> int:
 def _persistence(cosines: Cosines, recipe: MergeRecord, norms: Mapping[ContributionId, float | None]) -> float:
     """Return the cosine that the boost follows. An unknown `far` lets it rest."""
     steps = _steps_of(recipe)
-    remembered = SHORT_ROUND_MARGIN * max(0, SHORT_ROUND_STEPS - steps)
-    far = BOOST_COSINE if cosines.far is None else cosines.far - remembered
+    far = BOOST_COSINE if cosines.far is None else cosines.far
+    if far > BOOST_COSINE:  # only a rise is held back: one short round must not undo the boost
+        far = max(BOOST_COSINE, far - SHORT_ROUND_MARGIN * max(0, SHORT_ROUND_STEPS - steps))
     if steps >= LONG_ROUND_STEPS:
         far = max(far, cosines.near - LONG_ROUND_MARGIN)
     return min(cosines.near, far, 0.0 if _is_dominated(recipe, norms) else 1.0)

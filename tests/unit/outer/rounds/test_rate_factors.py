@@ -131,6 +131,13 @@ def test_short_rounds_need_more_persistence_than_the_inner_momentum_gives(start,
     assert fragment.run(lambda version: noise(version) + share * DIRECTION, 20)[-1].boost == boost
 
 
+def test_one_short_round_leaves_the_boost_as_it_is(start):
+    fragment = start()
+    fragment.run(lambda version: noise(version) + 0.3 * DIRECTION, 20)
+    fragment.rows = [one.changed(steps=1) for one in fragment.rows]
+    assert fragment.commit(DIRECTION, progress=0.6).boost == 2
+
+
 def test_a_run_with_few_rounds_is_boosted_sooner_and_through_its_momentum(start):
     fragment = start()
     fragment.rows = [one.changed(steps=120, tokens=TOKENS) for one in fragment.rows]

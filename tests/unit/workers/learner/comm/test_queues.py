@@ -68,7 +68,7 @@ mailbox.wait(0.0)
 with mailbox._condition:  # as the comm thread may have it at that moment
     child = os.fork()
 if child == 0:
-    os._exit(0 if not mailbox.is_quiet and "the learner in the process that trains" in str(mailbox.failure) else 1)
+    os._exit(0 if not mailbox.is_quiet and "the Learner in the process that trains" in str(mailbox.failure) else 1)
 print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), mailbox.is_quiet, mailbox.failure)
 """
 
