@@ -35,7 +35,7 @@ METRICS: Final = {
     "train_loss": "Recent training loss over all workers.",
     "validation_loss": "Latest validation loss.",
     "evaluation": "Latest value of another evaluator metric.",
-    "custom_metric": "Mean of a custom metric over the working workers.",
+    "custom_metric": "Mean of a custom metric over the active workers.",
     "tokens_trained_total": "Tokens that workers have trained on.",
     "tokens_merged_total": "Tokens merged into the global model.",
     "tokens_per_second": "Training throughput of a region.",

@@ -42,7 +42,7 @@ ORDER_KEY: Final = "isles_data_order"
 
 
 class IslesCallback(TrainerCallback):  # type: ignore[misc]
-    """Makes a `transformers.Trainer` a worker, or a subclass such as `GRPOTrainer`. Its ranks form one worker.
+    """Makes a `transformers.Trainer`, or a subclass such as `GRPOTrainer`, a worker. Its ranks form one worker.
 
     The callback divides the data among workers, counts tokens, drives the script's scheduler by the run's progress,
     and stops the trainer when the run is finished. Without a budget, the workers share the script's `max_steps` or

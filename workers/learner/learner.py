@@ -84,7 +84,7 @@ class Learner:
     If the broker has no run yet, a worker with a budget starts one, with its own weights as version 0. Otherwise
     the existing run's weights, settings and budget apply, with a warning if this worker's budget is larger.
 
-    The ranks of a DDP or DTensor model form one worker. Create it on each of them, and call `start`, `step`, `flush`,
+    The ranks of a DDP or DTensor model form one worker. Create a `Learner` on each, and call `start`, `step`, `flush`,
     `request_shards`, `drain`, `load_final_weights`, `poll` and `broadcast` on all in the same order. Properties are
     then equal on all ranks, except `data_rank` and `data_seed`, and change only in those calls. The first rank leads:
     it talks to the broker and logs.
@@ -317,7 +317,7 @@ class Learner:
             ConfigError: If the checkpoint belongs to another worker, run or model, or the model exceeds a broker's
                 limit, its disk or this machine's memory, or the checkpoint with `local_tensors` is lost.
             UsageError: If the worker was already started, or its checkpoint subfolder is locked or not writable,
-                another rank of the model starts no worker, or the optimizer has a scheduler that was not passed.
+                another rank of the model starts no `Learner`, or the optimizer has a scheduler that was not passed.
         """
         self._check_not_started("Create a new Learner to join again.")
         try:

@@ -111,7 +111,7 @@ class TensorSlot:
             raise ManifestError(
                 f"Buffer {self.place.name!r} was {self.dtype} of shape {shape} and has become {tensor.dtype} of shape "
                 f"{tuple(tensor.shape)}, so it cannot be merged. If the first forward pass does that, run one before "
-                "the worker starts, in a new run. If it is a cache, register it with persistent=False, or name it in "
+                "the Learner starts, in a new run. If it is a cache, register it with persistent=False, or name it in "
                 "local_tensors."
             )
         return as_words(self._fitting) if self.is_words else self._fitting
