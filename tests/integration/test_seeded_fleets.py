@@ -81,7 +81,7 @@ def test_a_second_worker_speeds_up_a_short_run(fleets, speed_up, monkeypatch):
     assert figures.speed_up > 1
 
 
-@pytest.mark.parametrize(("median", "worst", "code"), [(1.6, 0.7, 0), (1.5, 0.7, 1), (1.6, 0.69, 1)])
+@pytest.mark.parametrize(("median", "worst", "code"), [(1.83, 0.74, 0), (1.82, 0.74, 1), (1.83, 0.73, 1)])
 def test_the_command_fails_if_two_dozen_fleets_lose_their_speed_ups(speed_up, monkeypatch, median, worst, code):
     found = iter([worst, *23 * [median]])
     monkeypatch.setattr("sys.argv", ["fleet_speed_up.py", "--workloads=gpt"])
