@@ -46,8 +46,9 @@ BOOST_COSINE: Final = 0.08
 BOOST_SPEED: Final = 4.0
 """Change of the boost's logarithm in a round, per unit of cosine."""
 SHORT_ROUND_STEPS: Final = 5
+"""In shorter rounds, the inner optimizer's momentum alone keeps `far` high, whatever the rate."""
 SHORT_ROUND_MARGIN: Final = 0.2
-"""The inner optimizer's momentum outlasts five shorter rounds at any rate. `far` loses this for each step they lack."""
+"""Subtracted from `far` for each step by which a round is shorter than that."""
 LONG_ROUND_STEPS: Final = 60
 LONG_ROUND_MARGIN: Final = 0.1
 """Five such rounds can span half a run. `far` then counts as at least `near` less this margin."""

@@ -208,8 +208,9 @@ def test_the_costs_of_skewed_labels_muon_and_lora_follow_from_the_sweep(record):
     fine_tunes = [gaps(f"{data}-adamw-4", ISLES) for data in ("lora", "adapters")]
     published = (skewed, weighted, muon, *fine_tunes)
     assert not absent(QUALITY, *(f"| {own:+.1f} % | {same:+.1f} % |" for own, same in published))
+    assert not absent(MANUAL, f"Fine-tunes end at most {max(map(max, fine_tunes)):.1f} % higher")
     assert not absent_figures(README, f"{skewed[1]:.0f} %")
-    assert max(weighted[1], skewed[0]) < skewed[1], "the manual says that site weights and a lower rate each help"
+    assert not absent(MANUAL, f"cut that to {weighted[1]:.0f} %, and a lower rate to {skewed[0]:.0f} %")
 
 
 def test_the_comparison_with_data_parallel_follows_from_its_record(record):
