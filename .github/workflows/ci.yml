@@ -66,6 +66,6 @@ jobs:
         shell: bash
         run: >-
           OMP_NUM_THREADS=1 .venv/bin/pytest -n 3 -m "not soak"
-          tests/unit/workers/learner/tensors/test_{flat,inspection,snapshots,step_scaling}.py
+          tests/unit/workers/learner/{tensors/test_{flat,inspection,snapshots},optimizers/test_step_scaling}.py
           tests/unit/workers/learner/test_{checkpoint,learner}.py tests/unit/workers/trainer/training/test_trainer.py
           tests/integration/learner/test_{training,restart}.py

@@ -30,7 +30,7 @@ from isles.outer.merge import decay
 from isles.outer.rounds import automatic, outer_step, rate_factors
 from isles.proto.rules import lead, round_plan, stragglers
 from isles.proto.runtime.digests import digest_of
-from isles.workers.learner.tensors import step_scaling
+from isles.workers.learner.optimizers import step_scaling
 
 
 @cache

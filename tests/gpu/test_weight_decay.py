@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from isles.proto.run.manifest import Manifest, TensorSpec
-from isles.workers.learner.session.decay_watch import DecayWatch
+from isles.workers.learner.optimizers.decay_watch import DecayWatch
 
 
 def watched(emulator, dtype=torch.float32, **settings):

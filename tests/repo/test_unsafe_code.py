@@ -92,7 +92,7 @@ NAMES_BY_VALUE = {
     "workers/trainer/models/gpt.py": "fields of the task",
     "workers/learner/comm/global_parameters.py": "dtypes, which a manifest has only from a closed table",
     "workers/learner/session/executor.py": "the level of a log line of ours",
-    "workers/learner/tensors/optimizer_state.py": "inner tensors of the caller's own optimizer state",
+    "workers/learner/optimizers/state.py": "inner tensors of the caller's own optimizer state",
     "workers/trainer/tasks/adapter.py": "members of the user's own task",
     "workers/trainer/tasks/custom.py": "members of the user's own task",
     "workers/trainer/tasks/discovery.py": "a task that this process's owner gave it; never the one of a run record",

@@ -39,9 +39,9 @@ from isles.workers.learner.loader_signals import shield_spawned_workers
 from isles.workers.learner.loop.generators import ScriptGenerators
 from isles.workers.learner.loop.run_schedule import RunSchedule
 from isles.workers.learner.loop.schedulers import restore_rates
+from isles.workers.learner.optimizers.inner import as_optimizers
 from isles.workers.learner.seeding import script_seed
 from isles.workers.learner.session.last_work import await_last_work
-from isles.workers.learner.tensors.optimizers import as_optimizers
 
 # Keys of the run record's task settings.
 NUM_EXAMPLES: Final = "script_examples"

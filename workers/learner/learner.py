@@ -50,6 +50,8 @@ from isles.workers.learner.loop.generators import ScriptGenerators
 from isles.workers.learner.loop.loader_hooks import LoaderHooks
 from isles.workers.learner.loop.own_schedule import OwnSchedule
 from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
+from isles.workers.learner.optimizers.inner import as_optimizers
+from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
 from isles.workers.learner.privacy.budget import PrivacyBudget
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.seeding import DATA_SEEDS, script_seed
@@ -70,8 +72,6 @@ from isles.workers.learner.session.saved_state import parse_state
 from isles.workers.learner.sync.counters import parse_shards
 from isles.workers.learner.telemetry import read_metrics
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
-from isles.workers.learner.tensors.optimizers import as_optimizers
-from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
 
 
 class Learner:

@@ -8,8 +8,8 @@ from isles.ops.planning.capacity.settings import PlanSettings
 from isles.proto.rules.sizing import ModelSize, choose_num_fragments
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Scalar, SyncSettings
+from isles.workers.learner.optimizers.step_scaling import rate_limit
 from isles.workers.learner.tensors.inspection import describe
-from isles.workers.learner.tensors.step_scaling import rate_limit
 from isles.workers.trainer.tasks.base import PRETRAINED
 from isles.workers.trainer.tasks.configured import MicroBatchTask
 from isles.workers.trainer.tasks.discovery import load_task

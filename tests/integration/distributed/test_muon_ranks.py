@@ -10,7 +10,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from isles.workers.learner.distributed.shard_files import _assemble, _pack_part
-from isles.workers.learner.tensors.optimizer_state import load_state
+from isles.workers.learner.optimizers.state import load_state
 from isles.workers.trainer.optim.muon import Muon, parameter_groups
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

@@ -8,7 +8,7 @@ import torch
 from torch import nn, optim
 
 from isles.proto.errors import ConfigError, ManifestError
-from isles.workers.learner.tensors.optimizer_state import load_state, save_state
+from isles.workers.learner.optimizers.state import load_state, save_state
 from support.platforms import needs_linux
 
 pytestmark = pytest.mark.long

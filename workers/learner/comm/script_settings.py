@@ -15,8 +15,8 @@ from torch.optim import Optimizer
 from isles.proto.config.credentials import REDACTED, is_secret_argument, redact_argument
 from isles.proto.errors import printable
 from isles.proto.messages import SCRIPT_SETTINGS_MAX, SCRIPT_TEXT_MAX
-from isles.workers.learner.tensors.declared_settings import DeclaredSettings
-from isles.workers.learner.tensors.optimizer_copies import nested_optimizers
+from isles.workers.learner.optimizers.copies import nested_optimizers
+from isles.workers.learner.optimizers.declared_settings import DeclaredSettings
 
 NAME: Final = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=|$)|(\+*[A-Za-z][\w./-]*)=(?=[^=])")
 """Starts an argument: an option, or an assignment such as Hydra's."""

@@ -24,6 +24,7 @@ from isles.workers.learner.distributed.layout import Part, RankReport
 from isles.workers.learner.distributed.shard_files import for_this_rank, shard_entries
 from isles.workers.learner.distributed.topology import Topology, fsdp_modules, is_a
 from isles.workers.learner.distributed.transfer import Tensors, Transfer
+from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.tensors.copier import Copier
 from isles.workers.learner.tensors.dtensors import box_of, box_size, cut, is_dtensor, local
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
@@ -31,7 +32,6 @@ from isles.workers.learner.tensors.load_watch import LoadWatch, sample
 from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
 from isles.workers.learner.tensors.model_watch import ModelWatch
 from isles.workers.learner.tensors.names import named_tensors
-from isles.workers.learner.tensors.optimizers import InnerOptimizers
 from isles.workers.learner.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
 from isles.workers.learner.tensors.snapshots import BackgroundCopies
 from isles.workers.learner.tensors.swap import WeightSwap

@@ -27,11 +27,11 @@ from torch.optim import Optimizer
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import KEEP_LEDGER, ConfigError
 from isles.workers.learner.checkpoint import Checkpoint
-from isles.workers.learner.tensors.declared_settings import DECLARED, DeclaredSettings
+from isles.workers.learner.optimizers.declared_settings import DECLARED, DeclaredSettings
+from isles.workers.learner.optimizers.state import KIND, pack
 from isles.workers.learner.tensors.dtensors import box_of, box_shape, box_size, cut, is_dtensor, local, whole_box
 from isles.workers.learner.tensors.inspection import ModelTensors, has_memory
 from isles.workers.learner.tensors.names import named_tensors
-from isles.workers.learner.tensors.optimizer_state import KIND, pack
 
 SHARD: Final = "shard"
 Entry = tuple[str, int, str, str, Any]

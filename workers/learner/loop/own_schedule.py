@@ -14,8 +14,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from isles.proto.errors import ConfigError, UsageError
 from isles.workers.learner.loop.run_schedule import Run, RunSchedule
 from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
+from isles.workers.learner.optimizers.copies import nested_optimizers
 from isles.workers.learner.private_names import SCHEDULER_MARK
-from isles.workers.learner.tensors.optimizer_copies import nested_optimizers
 
 OWN_STEPS: Final = "own"
 """The value of `scheduler_steps` with which the script steps its schedulers itself."""

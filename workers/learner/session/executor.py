@@ -27,6 +27,7 @@ from isles.workers.learner.checkpoint import Checkpoint
 from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.comm.queues import DropPayload, FetchVersion, Mailbox
 from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.sync.costs import Measure
 from isles.workers.learner.sync.decay import NO_DECAY
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
@@ -52,7 +53,6 @@ from isles.workers.learner.sync.state_machine import NOT_FINITE, SyncStateMachin
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import BufferSlot
 from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
-from isles.workers.learner.tensors.optimizers import InnerOptimizers
 from isles.workers.learner.tensors.snapshots import Snapshotter
 
 AWAIT_SECONDS: Final = 120.0

@@ -22,8 +22,9 @@ from isles.workers.learner.comm.run_end import RunEnd
 from isles.workers.learner.comm.run_record import SLICE_SECONDS
 from isles.workers.learner.distributed.topology import Topology, find_topology
 from isles.workers.learner.identity import IdentityLock
+from isles.workers.learner.optimizers.decay_watch import DecayWatch
+from isles.workers.learner.optimizers.step_scaling import StepScaler
 from isles.workers.learner.session.components import Components
-from isles.workers.learner.session.decay_watch import DecayWatch
 from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
 from isles.workers.learner.session.last_work import await_last_work
 from isles.workers.learner.session.model_access import LocalAccess, ModelAccess
@@ -36,7 +37,6 @@ from isles.workers.learner.session.view import View
 from isles.workers.learner.sync.counters import parse_step
 from isles.workers.learner.sync.events import DrainRequested, Reading, StepReport
 from isles.workers.learner.telemetry import MetricWindow
-from isles.workers.learner.tensors.step_scaling import StepScaler
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""

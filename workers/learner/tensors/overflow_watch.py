@@ -15,7 +15,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from isles.workers.learner.tensors.optimizer_copies import with_step_hooks
+from isles.workers.learner.optimizers.copies import with_step_hooks
 
 CHECK_STEPS: Final = 10
 """Steps between checks while all is well, because reading `found_inf` waits for the device."""

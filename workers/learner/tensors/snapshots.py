@@ -30,7 +30,6 @@ from isles.proto.runtime.clock import Clock
 from isles.workers.learner.tensors.copier import Copier
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.fork_safety import abandon_after_fork, never_free
-from isles.workers.learner.tensors.optimizers import as_optimizers
 
 COPY_SECONDS: Final = 60.0
 """Longest wait for a running copy. 10 GB take a few seconds, even on a busy machine."""
@@ -122,7 +121,7 @@ class BackgroundCopies:
         thread: SnapshotThread | None = None,
     ) -> None:
         """Set up the copies. By default a thread is started at the first one. `wait_factor` scales the time limit."""
-        self._optimizers = as_optimizers(optimizer)
+        self._optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
         self._copier, self._device = copier, device
         self._wait_factor = wait_factor
         self._clock = clock

@@ -13,7 +13,7 @@ from torch.utils.data import Subset, default_collate
 
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
-from isles.workers.learner.tensors.optimizers import single_optimizer
+from isles.workers.learner.optimizers.inner import single_optimizer
 from isles.workers.sampling.sampler import ExampleSampler
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.adapter import TaskAdapter

@@ -22,8 +22,8 @@ from isles.proto.runtime.digests import digest_of
 from isles.workers.learner import checkpoint
 from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, read_checkpoint, write_checkpoint
 from isles.workers.learner.distributed.shard_files import whole_buffers
+from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.sync.fragment_state import FragmentSyncState, OpenContribution
-from isles.workers.learner.tensors.optimizers import InnerOptimizers
 
 OPEN = ContributionId("us-0", 0, "aaaaaaaa", 3)
 LAST = ContributionId("us-0", 1, "bbbbbbbb", 9)

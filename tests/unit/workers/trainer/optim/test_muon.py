@@ -10,8 +10,8 @@ from isles.ops.cli.options import load_config
 from isles.ops.launcher.prepare import derived_keys
 from isles.ops.settings import section_models
 from isles.proto.errors import ConfigError
+from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.settings import WorkerSettings
-from isles.workers.learner.tensors.optimizers import InnerOptimizers
 from isles.workers.trainer.optim import muon
 from isles.workers.trainer.optim.muon import Muon, orthogonalise, parameter_groups
 from isles.workers.trainer.tasks.custom import CustomTask

@@ -9,9 +9,9 @@ import transformers
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
+from isles.workers.learner.optimizers.state import load_state, save_state
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe
-from isles.workers.learner.tensors.optimizer_state import load_state, save_state
 from isles.workers.trainer.models.blocks import offload_blocks
 from isles.workers.trainer.models.quantisation import FORMAT
 from isles.workers.trainer.tasks.discovery import load_task

@@ -20,10 +20,10 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.run.manifest import Manifest
+from isles.workers.learner.optimizers.copies import is_copied, nested_optimizers, with_step_hooks
+from isles.workers.learner.optimizers.decay_probe import DecayProbe, kind_of, new_probes, role_of
 from isles.workers.learner.sync.decay import StepDecay, tensor_slot
 from isles.workers.learner.telemetry import HostCopy
-from isles.workers.learner.tensors.decay_probe import DecayProbe, kind_of, new_probes, role_of
-from isles.workers.learner.tensors.optimizer_copies import is_copied, nested_optimizers, with_step_hooks
 
 INTERVAL_SHARE: Final = 1 / 16
 """Steps between two measurements, as a share of those so far. Early on, rates, weights and momenta change quickly."""

@@ -14,10 +14,10 @@ from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from isles.proto.run.manifest import Manifest, TensorSpec
-from isles.workers.learner.session.decay_watch import DecayWatch
+from isles.workers.learner.optimizers.decay_probe import DecayProbe
+from isles.workers.learner.optimizers.decay_watch import DecayWatch
+from isles.workers.learner.optimizers.step_scaling import StepScaler
 from isles.workers.learner.sync.decay import add_steps, join_ranks
-from isles.workers.learner.tensors.decay_probe import DecayProbe
-from isles.workers.learner.tensors.step_scaling import StepScaler
 from isles.workers.trainer.optim.muon import Muon
 
 RATE, DECAY = 0.002, 0.1

@@ -11,9 +11,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
-from isles.workers.learner.tensors.declared_settings import DECLARED, DeclaredSettings
-from isles.workers.learner.tensors.optimizer_copies import OptimizerParamCopies
-from isles.workers.learner.tensors.optimizer_state import save_state
+from isles.workers.learner.optimizers.copies import OptimizerParamCopies
+from isles.workers.learner.optimizers.declared_settings import DECLARED, DeclaredSettings
+from isles.workers.learner.optimizers.state import save_state
 
 
 def as_optimizers(given: Optimizer | Sequence[Optimizer]) -> tuple[Optimizer, ...]:

@@ -21,8 +21,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from isles.proto.run.manifest import Manifest
-from isles.workers.learner.tensors.optimizer_copies import nested_optimizers, with_step_hooks
-from isles.workers.learner.tensors.optimizers import uses_muon
+from isles.workers.learner.optimizers.copies import nested_optimizers, with_step_hooks
+from isles.workers.learner.optimizers.inner import uses_muon
 
 SPECTRAL_STEP_MAX: Final = 0.1
 """Limit of the scaled rate times the width. The best rates of the measured models gave 0.2 to 0.4."""

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 
-from isles.workers.learner.tensors.optimizer_copies import OptimizerParamCopies
+from isles.workers.learner.optimizers.copies import OptimizerParamCopies
 
 ADDED = 1.0
 

@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.workers.learner import private_names
+from isles.workers.learner.optimizers.copies import PLAIN
 from isles.workers.learner.tensors.dtensors import local
-from isles.workers.learner.tensors.optimizer_copies import PLAIN
 from isles.workers.learner.tensors.random_state import generators_restored
 
 SIDE_BYTES: Final = 256

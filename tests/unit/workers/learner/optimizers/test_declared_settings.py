@@ -5,8 +5,8 @@ import torch
 from torch.optim import AdamW, RMSprop
 from torch.optim.lr_scheduler import LambdaLR
 
-from isles.workers.learner.tensors.declared_settings import DECLARED
-from isles.workers.learner.tensors.optimizers import InnerOptimizers
+from isles.workers.learner.optimizers.declared_settings import DECLARED
+from isles.workers.learner.optimizers.inner import InnerOptimizers
 
 
 def make(kind=AdamW, **settings):

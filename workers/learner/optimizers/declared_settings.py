@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from isles.workers.learner.tensors.optimizer_state import load_state, match_fused_strides, write_into
+from isles.workers.learner.optimizers.state import load_state, match_fused_strides, write_into
 
 DECLARED: Final = "__isles_declared__"
 """The key of `DeclaredSettings.groups` in a saved state. Checkpoints before 0.11.0 lack it."""

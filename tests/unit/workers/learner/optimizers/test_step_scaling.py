@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from isles.proto.run.manifest import Manifest, TensorSpec
-from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
+from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
 from isles.workers.trainer.optim.muon import Muon, parameter_groups
 
 LIMIT = 1e-3

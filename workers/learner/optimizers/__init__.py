@@ -1,0 +1,1 @@
+"""The inner optimizers: their state, settings, copies of the parameters, step scaling and weight decay."""
