@@ -63,6 +63,7 @@ from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, Features, SyncSettings
+from isles.workers.learner.checks.batch_watch import BatchWatch
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
 from isles.workers.learner.sync.decay import Decay, add_steps, report_of, subtract
@@ -73,7 +74,6 @@ from isles.workers.learner.sync.fragment_state import first_clock
 from isles.workers.learner.sync.joint_submission import JointSubmission
 from isles.workers.learner.sync.round_wait import RoundWait
 from isles.workers.learner.sync.still_rows import confirm_decay
-from isles.workers.learner.tensors.batch_watch import BatchWatch
 from isles.workers.trainer.tasks.base import Task
 
 Vector = npt.NDArray[np.float32]

@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, random_split
 
 from isles.proto.errors import SameBatchesError
-from isles.workers.learner.tensors.batch_watch import WATCHED_BATCHES
+from isles.workers.learner.checks.batch_watch import WATCHED_BATCHES
 from support.wait import until
 
 pytestmark = pytest.mark.long

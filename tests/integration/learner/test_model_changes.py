@@ -11,7 +11,8 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError, UsageError
-from isles.workers.learner.tensors import flat, frozen_watch, inspection, model_watch
+from isles.workers.learner.checks import frozen_watch, model_watch
+from isles.workers.learner.tensors import flat, inspection
 
 
 @pytest.fixture

@@ -17,6 +17,8 @@ from isles.proto.errors import ManifestError, StoreError
 from isles.proto.run.manifest import Manifest, Role
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.checkpoint import read_verified, write_shard
+from isles.workers.learner.checks.load_watch import LoadWatch, sample
+from isles.workers.learner.checks.model_watch import ModelWatch
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.connection import Tag
 from isles.workers.learner.distributed.corrections import Corrections
@@ -28,9 +30,7 @@ from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.tensors.copier import Copier
 from isles.workers.learner.tensors.dtensors import box_of, box_size, cut, is_dtensor, local
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
-from isles.workers.learner.tensors.load_watch import LoadWatch, sample
 from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
-from isles.workers.learner.tensors.model_watch import ModelWatch
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
 from isles.workers.learner.tensors.snapshots import BackgroundCopies

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from isles.workers.learner.checks.batch_watch import BatchWatch
+from isles.workers.learner.checks.load_watch import LoadWatch
+from isles.workers.learner.checks.model_watch import ModelWatch
+from isles.workers.learner.checks.overflow_watch import OverflowWatch
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.sync.events import StepReport
-from isles.workers.learner.tensors.batch_watch import BatchWatch
 from isles.workers.learner.tensors.inspection import ModelTensors
-from isles.workers.learner.tensors.load_watch import LoadWatch
-from isles.workers.learner.tensors.model_watch import ModelWatch
-from isles.workers.learner.tensors.overflow_watch import OverflowWatch
 
 
 class FaultDetector:

@@ -14,18 +14,18 @@ from torch.optim import Optimizer
 from isles.proto.observability.logs import Logger
 from isles.proto.run.manifest import Manifest, Role
 from isles.workers.learner.checkpoint import Checkpoint
+from isles.workers.learner.checks.failed_plan import remembering
+from isles.workers.learner.checks.model_watch import ModelWatch
 from isles.workers.learner.comm.join import Joined
 from isles.workers.learner.distributed.group import RankGroup
 from isles.workers.learner.distributed.shard_files import for_this_rank
 from isles.workers.learner.session.executor import SyncExecutor
-from isles.workers.learner.session.failed_plan import remembering
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.sync.events import ApplyVersion
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.dtensors import is_dtensor
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import NO_ROLES, ModelTensors, describe
-from isles.workers.learner.tensors.model_watch import ModelWatch
 
 
 class ModelAccess(Protocol):

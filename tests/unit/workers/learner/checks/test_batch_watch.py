@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from isles.workers.learner.tensors.batch_watch import VALUES_MAX, WATCHED_STEPS_MAX, BatchWatch
+from isles.workers.learner.checks.batch_watch import VALUES_MAX, WATCHED_STEPS_MAX, BatchWatch
 
 
 class Net(nn.Module):

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from isles.workers.learner.checks.module_hook import ModuleHook
 from isles.workers.learner.tensors.dtensors import local
-from isles.workers.learner.tensors.module_hook import ModuleHook
 
 WATCHED_BATCHES: Final = 8
 """Different batches that are hashed. With fewer, learners that draw from a tiny data set could agree by chance."""

@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.errors import ManifestError
-from isles.workers.learner.tensors.frozen_watch import FrozenWatch, sample_floats
+from isles.workers.learner.checks.frozen_watch import FrozenWatch, sample_floats
 from isles.workers.learner.tensors.inspection import ModelTensors, check_optimizer
 from isles.workers.learner.tensors.local_tensors import is_local
 from isles.workers.learner.tensors.names import named_tensors, renamer

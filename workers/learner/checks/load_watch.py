@@ -19,9 +19,9 @@ from torch.utils.hooks import RemovableHandle
 
 from isles.proto.errors import UsageError
 from isles.workers.learner import private_names
+from isles.workers.learner.checks.module_hook import ModuleHook
 from isles.workers.learner.tensors.dtensors import local
 from isles.workers.learner.tensors.inspection import ModelTensors
-from isles.workers.learner.tensors.module_hook import ModuleHook
 
 SAMPLE_VALUES: Final = 1024
 """Approximate number of values compared per tensor."""

@@ -1,0 +1,1 @@
+"""Refuse a script whose training the run would lose or spoil."""
