@@ -87,7 +87,7 @@ def measure(folder: Path) -> None:
     os.environ |= {"HF_HOME": str(folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "0"}
     emulated_gpu.start()
     emulated_gpu.configure(capability="9.0")
-    from isles.workers.learner.tensors.device import choose_device
+    from isles.workers.learner.devices.selection import choose_device
 
     device = choose_device("cuda")
     print(*(f"{name:>16}" for name in COLUMNS))

@@ -57,7 +57,7 @@ def continuation(
             f"{path} was trained on the task {trained_on!r}: pass --task {trained_on} if you trust that code"
         )
 
-    from isles.workers.learner.tensors.device import choose_device
+    from isles.workers.learner.devices.selection import choose_device
     from isles.workers.trainer.tasks.discovery import load_task
 
     loaded_task = load_task(task, settings)

@@ -136,7 +136,7 @@ def _check_device(name: str, *, is_json: bool) -> int:
     from isles.ops.doctor.device import examine_device
     from isles.ops.doctor.findings import Finding, is_healthy
     from isles.ops.doctor.training import examine_training
-    from isles.workers.learner.tensors.device import choose_device
+    from isles.workers.learner.devices.selection import choose_device
 
     try:
         device = choose_device(name)

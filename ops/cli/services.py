@@ -38,7 +38,7 @@ from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.runtime.exit_collection import skip_last_collection
 from isles.proto.transport.hop_failures import HOP_FAILURES
-from isles.workers.learner.tensors.allocator import use_expandable_segments
+from isles.workers.learner.devices.allocator import use_expandable_segments
 from isles.workers.trainer.data.streaming.retry import PATIENCE, Patience
 from isles.workers.trainer.tasks.discovery import check_task
 from isles.workers.trainer.tasks.hf_versions import check_hf_versions

@@ -20,11 +20,11 @@ from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.runtime.digests import digest_of
+from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.tensors.copier import WAIT_SECONDS, Copier
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
-from isles.workers.learner.tensors.memory import is_out_of_memory
 from isles.workers.learner.tensors.snapshots import Snapshotter
 
 WIDTH: Final = 3072

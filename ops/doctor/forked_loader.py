@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from isles import Learner, SyncSettings
-from isles.workers.learner.tensors.device import choose_device
+from isles.workers.learner.devices.selection import choose_device
 
 BATCH_SIZE: Final = 8
 STEPS_PER_EPOCH: Final = 3

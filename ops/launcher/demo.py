@@ -43,7 +43,7 @@ def demo_device() -> str:
     """Return `auto` if the demo's processes can share the GPUs. Otherwise say why not, and return `cpu`."""
     import torch
 
-    from isles.workers.learner.tensors.device import admits_one_process, free_gpu_bytes
+    from isles.workers.learner.devices.selection import admits_one_process, free_gpu_bytes
     from isles.workers.trainer.training.device_memory import CONTEXT_BYTES
 
     num_gpus = gpus.count_gpus()

@@ -74,7 +74,7 @@ STARTERS = {
     "ops/compose/requirements.py": "pip, for the requirements of a script",
     "ops/hosts/agent.py": "detaches itself from the ssh session",
     "ops/hosts/bootstrap.py": "uv, pip and nvidia-smi on an SSH host",
-    "workers/learner/tensors/device.py": "nvidia-smi, for the compute mode",
+    "workers/learner/devices/selection.py": "nvidia-smi, for the compute mode",
     "ops/hosts/ssh.py": "the ssh client",
     "ops/hosts/wheel.py": "pip, to download uv for a host that has neither",
     "ops/chaos/targets.py": "a watchdog that resumes frozen processes if the injector dies",

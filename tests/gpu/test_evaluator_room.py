@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from isles.proto.observability.logs import ListLogger
+from isles.workers.learner.devices.selection import choose_device
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
-from isles.workers.learner.tensors.device import choose_device
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training import evaluator_model
 from isles.workers.trainer.training.memory_fit import MemoryFit

@@ -10,7 +10,7 @@ import torch
 from isles.ops.cli.main import run
 from isles.ops.hosts.bootstrap import PROBE
 from isles.proto.errors import ConfigError
-from isles.workers.learner.tensors.device import choose_device
+from isles.workers.learner.devices.selection import choose_device
 
 NO_KERNEL = "CUDA error: no kernel image is available for execution on the device"
 FAIL = f"import torch\ndef fail(*arguments, **options): raise RuntimeError({NO_KERNEL!r})\ntorch.ones = fail\n"

@@ -8,8 +8,8 @@ from integration.conftest import small_run, small_runs  # noqa: F401 - fixtures
 
 from isles.proto.observability.logs import ListLogger
 from isles.workers.learner import private_names
+from isles.workers.learner.devices.selection import choose_device
 from isles.workers.learner.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE
-from isles.workers.learner.tensors.device import choose_device
 from isles.workers.trainer.training.device_memory import measure_device
 from isles.workers.trainer.training.evaluator_model import choose_evaluator_device
 

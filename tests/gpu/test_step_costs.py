@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch.nn import functional
 
+from isles.workers.learner.devices.selection import choose_device
 from isles.workers.learner.settings import WorkerSettings
-from isles.workers.learner.tensors.device import choose_device
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.sharing import adopt
 from isles.workers.trainer.training.step import InnerStep

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Subset
 from isles.proto.run.record import FINGERPRINT_CHARACTERS_MAX, FINGERPRINTS_MAX
 from isles.workers.integrations.loaders import dataset_size
 from isles.workers.learner.comm.fingerprints import short_digest
-from isles.workers.learner.tensors.random_state import generators_restored
+from isles.workers.learner.devices.random_state import generators_restored
 
 NUM_ROWS: Final = 32
 """Enough to show another split or order, even by binary labels alone. Runs store the digests, so this is fixed."""

@@ -28,9 +28,9 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.rules.automatic import SCALE_METRIC
+from isles.workers.learner.devices.fork_safety import keep_after_fork
 from isles.workers.learner.sync.events import Reading
 from isles.workers.learner.tensors.dtensors import is_dtensor, local
-from isles.workers.learner.tensors.fork_safety import keep_after_fork
 
 WINDOW_SECONDS: Final = 1.0
 """Shortest time over which metrics are averaged: one default heartbeat."""

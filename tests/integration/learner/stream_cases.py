@@ -162,7 +162,7 @@ def test_failed_copies_return_their_stream_idle():
 
 @pytest.fixture
 def doctor(monkeypatch, capsys):
-    monkeypatch.setattr("isles.workers.learner.tensors.device.choose_device", lambda name: torch.device(DEVICE))
+    monkeypatch.setattr("isles.workers.learner.devices.selection.choose_device", lambda name: torch.device(DEVICE))
     monkeypatch.setattr("isles.ops.doctor.training.examine_training", lambda *_: [])  # no other process has this device
     for name, value in {"WIDTH": 18, "BUSY_KERNELS": 1, "SLACK_BYTES": 0}.items():
         monkeypatch.setattr(f"isles.ops.doctor.device.{name}", value)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from isles.ops.doctor.device import examine_device
-from isles.workers.learner.tensors.device import choose_device
+from isles.workers.learner.devices.selection import choose_device
 
 pytestmark = [pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU"), pytest.mark.slow]
 

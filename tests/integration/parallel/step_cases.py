@@ -13,8 +13,8 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from isles.proto.errors import ConfigError, FencedError, UsageError
+from isles.workers.learner.devices.selection import choose_rank_device
 from isles.workers.learner.settings import WorkerSettings
-from isles.workers.learner.tensors.device import choose_rank_device
 from isles.workers.sampling.sampler import ExampleSampler
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training.memory_plan import MemoryPlan

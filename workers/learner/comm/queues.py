@@ -14,8 +14,8 @@ from isles.proto.errors import UsageError
 from isles.proto.messages import Report, ShardGroup
 from isles.proto.run.ids import ContributionId
 from isles.workers.learner.comm.delta_encoding import Encode
+from isles.workers.learner.devices.fork_safety import abandon_after_fork
 from isles.workers.learner.sync.events import Event, LeadLimited, StepTimesReported, SyncRequested, VersionArrived
-from isles.workers.learner.tensors.fork_safety import abandon_after_fork
 
 
 class Mailbox:

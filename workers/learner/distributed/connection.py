@@ -17,8 +17,8 @@ from typing import Any, Final
 import torch
 
 from isles.proto.codec.torch_codec import HOST
+from isles.workers.learner.devices.fork_safety import keep_after_fork
 from isles.workers.learner.private_names import gloo_devices_of
-from isles.workers.learner.tensors.fork_safety import keep_after_fork
 
 RANK_SECONDS: Final = 1800.0
 """Longest wait for a rank that sends no keep-alives, or that is late for a step; torch's default for Gloo."""

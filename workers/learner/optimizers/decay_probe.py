@@ -20,9 +20,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.workers.learner import private_names
+from isles.workers.learner.devices.random_state import generators_restored
 from isles.workers.learner.optimizers.copies import PLAIN
 from isles.workers.learner.tensors.dtensors import local
-from isles.workers.learner.tensors.random_state import generators_restored
 
 SIDE_BYTES: Final = 256
 """Length of a probe's rows and columns. A 16-bit type gets more values, since most of them round the decay away."""

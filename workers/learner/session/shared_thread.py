@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Final
 
-from isles.workers.learner.tensors.fork_safety import abandon_after_fork
+from isles.workers.learner.devices.fork_safety import abandon_after_fork
 
 _THREADS: Final[dict[ThreadUse, threading.Thread]] = {}
 """The learners of this process that are in a run."""

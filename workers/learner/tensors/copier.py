@@ -24,7 +24,7 @@ from torch import Tensor
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import HangError
 from isles.proto.runtime.advice import advised
-from isles.workers.learner.tensors.fork_safety import keep_after_fork
+from isles.workers.learner.devices.fork_safety import keep_after_fork
 
 STREAM_DEVICES: Final = {"cuda"}
 """Device types whose module has the stream API of `torch.cuda`. ROCm is `cuda` too."""

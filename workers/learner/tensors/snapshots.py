@@ -27,9 +27,9 @@ from torch.utils.hooks import RemovableHandle
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import HangError
 from isles.proto.runtime.clock import Clock
+from isles.workers.learner.devices.fork_safety import abandon_after_fork, never_free
 from isles.workers.learner.tensors.copier import Copier
 from isles.workers.learner.tensors.flat import FlatModel
-from isles.workers.learner.tensors.fork_safety import abandon_after_fork, never_free
 
 COPY_SECONDS: Final = 60.0
 """Longest wait for a running copy. 10 GB take a few seconds, even on a busy machine."""

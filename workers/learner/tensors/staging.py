@@ -17,8 +17,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from isles.workers.learner.devices.fork_safety import keep_after_fork
 from isles.workers.learner.tensors.copier import WAIT_SECONDS, Copier, stalled
-from isles.workers.learner.tensors.fork_safety import keep_after_fork
 from isles.workers.learner.tensors.slots import TensorSlot, subtract_rounded
 
 MEMORY_FRACTION_MAX: Final = 1 / 16

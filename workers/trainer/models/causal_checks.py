@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from isles.proto.errors import ConfigError
-from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.trainer.models.casting import HALF_DTYPES, compute_dtype
 from isles.workers.trainer.models.causal_loss import IGNORE_INDEX, probe_tokens, probing
 from isles.workers.trainer.models.overflow import refusing_overflow

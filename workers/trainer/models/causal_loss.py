@@ -18,8 +18,8 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from isles.workers.learner.tensors.memory import is_out_of_memory
-from isles.workers.learner.tensors.uploads import upload
+from isles.workers.learner.devices.memory import is_out_of_memory
+from isles.workers.learner.devices.uploads import upload
 from isles.workers.trainer.models.casting import HALF_DTYPES, compute_dtype, recast_in_backward
 from isles.workers.trainer.models.packing import LENGTHS_ARGUMENT, enable_packed_attention, known_layout
 

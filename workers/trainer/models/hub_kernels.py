@@ -11,7 +11,7 @@ from torch import nn
 
 from isles.proto.errors import ConfigError, IslesError, OfflineError
 from isles.workers.learner import private_names
-from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.trainer.data.hub_retry import is_cut_off, temporary_error
 
 

@@ -24,7 +24,7 @@ from transformers.models.auto import modeling_auto
 from isles.proto.errors import IslesError, UsageError
 from isles.proto.runtime.digests import begin_digest
 from isles.proto.runtime.extras import install_text
-from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.hub_retry import download_error, with_retries
 from isles.workers.trainer.data.settings import HUB_PREFIX

@@ -19,9 +19,9 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run.record import Scalar
 from isles.proto.runtime.digests import digest_of
+from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.learner.extras import require_extra
 from isles.workers.learner.private_names import BatchNorm
-from isles.workers.learner.tensors.memory import is_out_of_memory
 from isles.workers.sampling.sampler import ExampleSampler, sampled_row
 from isles.workers.trainer.data.classes import covering
 from isles.workers.trainer.data.context import Context

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
-from isles.workers.learner.tensors.uploads import upload
+from isles.workers.learner.devices.uploads import upload
 from isles.workers.sampling.shards import ShardPlan, ShardReader, validation_windows
 from isles.workers.trainer.data.context import CONTEXT_MAX, Context, load_fitted
 from isles.workers.trainer.data.corpus import Corpus, load_corpus

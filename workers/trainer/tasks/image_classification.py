@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.learner.tensors.uploads import upload
+from isles.workers.learner.devices.uploads import upload
 from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.dataset import PreparedData, load_images
 from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads

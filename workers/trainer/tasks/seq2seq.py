@@ -14,7 +14,7 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
 from isles.proto.runtime.advice import advised
-from isles.workers.learner.tensors.uploads import upload
+from isles.workers.learner.devices.uploads import upload
 from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.dataset import PreparedData, load_text
 from isles.workers.trainer.data.seq2seq import language_warnings

@@ -15,7 +15,7 @@ from torch.nn import functional
 
 from isles.proto.errors import ConfigError, shown
 from isles.proto.run.record import Scalar
-from isles.workers.learner.tensors.uploads import upload
+from isles.workers.learner.devices.uploads import upload
 from isles.workers.trainer.data.context import Context
 from isles.workers.trainer.data.dataset import PreparedData, load_labelled_text
 from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads

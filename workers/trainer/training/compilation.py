@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError
 from isles.workers.learner import private_names
-from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.trainer.models.blocks import find_blocks
 
 BACKEND: Final = "inductor"

@@ -10,13 +10,13 @@ from typing import Final
 import torch
 
 from isles.proto.runtime.resources import free_memory
+from isles.workers.learner.devices.selection import admits_one_process
 from isles.workers.learner.settings import (
     EVALUATOR_DEVICE_VARIABLE,
     EVALUATOR_RANK_VARIABLE,
     WORKER_DEVICES_VARIABLE,
     parse_device,
 )
-from isles.workers.learner.tensors.device import admits_one_process
 
 CONTEXT_BYTES: Final = 600_000_000
 """GPU memory that the driver and the kernels take in each process."""

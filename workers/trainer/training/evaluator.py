@@ -55,10 +55,10 @@ from isles.workers.learner.comm.global_parameters import (
     ask,
 )
 from isles.workers.learner.comm.run_record import connect, say_hello
+from isles.workers.learner.devices.memory import explain_out_of_memory, is_out_of_memory
+from isles.workers.learner.devices.selection import find_device, log_device
 from isles.workers.learner.settings import EvaluatorSettings
-from isles.workers.learner.tensors.device import find_device, log_device
 from isles.workers.learner.tensors.inspection import check_frozen
-from isles.workers.learner.tensors.memory import explain_out_of_memory, is_out_of_memory
 from isles.workers.trainer.tasks.adapter import as_task
 from isles.workers.trainer.tasks.base import Task
 from isles.workers.trainer.tasks.discovery import import_libraries

@@ -16,9 +16,9 @@ from torch.nn.utils import clip_grads_with_norm_
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
+from isles.workers.learner.devices.memory import is_out_of_memory
+from isles.workers.learner.devices.uploads import upload
 from isles.workers.learner.settings import WorkerSettings
-from isles.workers.learner.tensors.memory import is_out_of_memory
-from isles.workers.learner.tensors.uploads import upload
 from isles.workers.sampling.stream import DataStream, as_stream
 from isles.workers.trainer.models.hub_kernels import use_hub_kernels
 from isles.workers.trainer.tasks.adapter import as_task

@@ -30,13 +30,13 @@ from isles.workers.learner import Learner
 from isles.workers.learner.comm.learner_id import acquire_identity
 from isles.workers.learner.comm.next_run import NextRun
 from isles.workers.learner.comm.run_record import read_run_record, read_status
+from isles.workers.learner.devices.memory import explain_out_of_memory
+from isles.workers.learner.devices.selection import choose_device, choose_rank_device, log_device
 from isles.workers.learner.identity import IdentityLock, learner_seed
 from isles.workers.learner.optimizers.inner import single_optimizer
 from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.settings import Precision, WorkerSettings
 from isles.workers.learner.sync.short_run import StepCount
-from isles.workers.learner.tensors.device import choose_device, choose_rank_device, log_device
-from isles.workers.learner.tensors.memory import explain_out_of_memory
 from isles.workers.sampling.stream import DataStream, as_stream
 from isles.workers.trainer.models.overflow import Fp16OverflowError
 from isles.workers.trainer.tasks.base import BaseTask

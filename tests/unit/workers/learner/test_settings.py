@@ -12,9 +12,9 @@ from pydantic import ValidationError
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
+from isles.workers.learner.devices.selection import choose_device
 from isles.workers.learner.identity import host_name, lock_learner_id
 from isles.workers.learner.settings import RANK_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
-from isles.workers.learner.tensors.device import choose_device
 from isles.workers.trainer.training.device_memory import neighbours
 from support.wait import WAIT_SECONDS
 
@@ -76,7 +76,7 @@ def test_the_processes_of_a_machine_take_its_gpus_in_turn(
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     current: list[int] = []
     monkeypatch.setattr(torch.cuda, "set_device", current.append)
-    monkeypatch.setattr("isles.workers.learner.tensors.device.check_kernels", lambda device: None)
+    monkeypatch.setattr("isles.workers.learner.devices.selection.check_kernels", lambda device: None)
     monkeypatch.setenv(RANK_VARIABLE, rank)
     for name in ("auto", "cuda"):
         assert choose_device(name) == torch.device("cuda", index)

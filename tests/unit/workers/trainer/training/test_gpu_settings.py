@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.workers.learner.tensors.allocator import use_expandable_segments
+from isles.workers.learner.devices.allocator import use_expandable_segments
 from isles.workers.trainer.training.batch_advice import BatchShape, batch_size_advice
 
 SHORT_CHATS = BatchShape(size=4, mean_tokens=400, example_tokens_max=1024)

@@ -5,7 +5,7 @@ import torch
 
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import ListLogger
-from isles.workers.learner.tensors.device import choose_device, choose_rank_device, log_device
+from isles.workers.learner.devices.selection import choose_device, choose_rank_device, log_device
 
 
 @pytest.fixture
@@ -15,7 +15,7 @@ def current(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     monkeypatch.setattr(torch.cuda, "set_device", indices.append)
-    monkeypatch.setattr("isles.workers.learner.tensors.device.check_kernels", lambda device: None)
+    monkeypatch.setattr("isles.workers.learner.devices.selection.check_kernels", lambda device: None)
     return indices
 
 
@@ -48,7 +48,7 @@ def test_an_unusable_gpu_is_reported_unless_hidden(file, library, visible, warni
     for path in (tmp_path / "dev" / file, tmp_path / library):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
-    monkeypatch.setattr("isles.workers.learner.tensors.device.DEVICE_FILES", tmp_path / "dev")
+    monkeypatch.setattr("isles.workers.learner.devices.selection.DEVICE_FILES", tmp_path / "dev")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     logger = ListLogger()
@@ -84,7 +84,7 @@ def test_a_missing_gpu_is_final_unless_it_may_return(file, is_built, reason, cod
         raise RuntimeError(reason)
 
     (tmp_path / file).touch()
-    monkeypatch.setattr("isles.workers.learner.tensors.device.DEVICE_FILES", tmp_path)
+    monkeypatch.setattr("isles.workers.learner.devices.selection.DEVICE_FILES", tmp_path)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.cuda, "init", init)

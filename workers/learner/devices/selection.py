@@ -12,9 +12,9 @@ import torch
 
 from isles.proto.errors import ConfigError, GpuUnavailableError
 from isles.proto.observability.logs import Logger
+from isles.workers.learner.devices.allocator import drop_expandable_segments
+from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.learner.settings import RANK_VARIABLE, parse_device
-from isles.workers.learner.tensors.allocator import drop_expandable_segments
-from isles.workers.learner.tensors.memory import is_out_of_memory
 
 DEVICE_FILES: Final = Path("/dev")
 GPU_FILE_PATTERNS: Final = (("cuda", "nvidia[0-9]*"), ("rocm", "kfd"))

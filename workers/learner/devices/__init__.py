@@ -1,0 +1,1 @@
+"""Select a device, and handle its memory, its random numbers and forks."""
