@@ -72,8 +72,9 @@ def test_a_run_that_was_killed_between_checkpoints_recomputes_its_momentum(store
 
 
 @pytest.mark.long
-def test_a_stored_relay_delivers_its_outbox_without_its_workers(stored):
-    run = stored("782301a0", OUTBOX)
+@pytest.mark.parametrize("archive", [pytest.param("782301a0", marks=pytest.mark.soak), "b5e92e38"])
+def test_a_stored_relay_delivers_its_outbox_without_its_workers(stored, archive):
+    run = stored(archive, OUTBOX)
     offered = [messages.unpack(file.read_bytes()).contribution for file in offer_files(run)]
     assert len(offered) == NUM_OFFERS
     assert all(one.decay for one in offered)

@@ -1,6 +1,6 @@
 """Programs that follow the newest release's docs keep working, and what any release stored opens.
 
-See `support.releases`. A name may go if the first section of the changelog has it in backticks.
+See `support.releases`. A name may go if the changelog's first section lists it in a table under "Removed".
 
 CI opens and replays every stored run. Replay reads neither data nor workers' checkpoints, so CI also resumes the oldest
 and the newest release, and one run of each data version and kind of checkpoint. The soak resumes the others.
@@ -56,7 +56,7 @@ from support.start_barrier import contributors
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
 SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH = "de1ead89", "77651d4e", "1f5edb56", "407b2f13", "37463dd6"
-TWELFTH = "782301a0"
+TWELFTH, THIRTEENTH = "782301a0", "b5e92e38"
 
 
 def of_releases(*commits):
@@ -87,11 +87,23 @@ def isles(*arguments):
     return result.stdout
 
 
+def removed_names(changelog):
+    """Return the names in the first column of the tables under "Removed" in the first section of a changelog."""
+    section = changelog.split("\n## ")[1].partition("### Removed")[2].partition("\n### ")[0]
+    cells = re.findall(r"^ *\| ([^|]+)", section, re.MULTILINE)
+    return words_in(" ".join(name for cell in cells for name in re.findall(r"`([^`]+)`", cell)))
+
+
 @pytest.fixture(scope="module")
 def removed():
-    """The names that the first section of the changelog mentions."""
-    section = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
-    return words_in(" ".join(re.findall(r"`([^`]+)`", section)))
+    return removed_names((ROOT / "CHANGELOG.md").read_text())
+
+
+def test_only_the_first_column_under_removed_lets_a_name_go():
+    removed = "### Removed\n`up` stays.\n| `--old`, `gone` | `--new` |\n"
+    newest = f"### Changed\n| `step` | x |\n{removed}### Fixed\n| `fit` | x |"
+    changelog = f"# Changelog\n## 2\n{newest}\n## 1\n### Removed\n| `earlier` | x |"
+    assert removed_names(changelog) == {"--old", "old", "gone"}
 
 
 @pytest.mark.long  # it imports frameworks
@@ -247,7 +259,7 @@ def test_a_stored_run_with_whitened_rounds_goes_on_with_a_single_weight_decay(re
 
 
 @pytest.mark.long
-@of_releases(TWELFTH)
+@of_releases(soak(TWELFTH), THIRTEENTH)
 def test_a_stored_run_with_whitened_rounds_and_separate_weight_decay_resumes(release, tmp_path):
     folder = tmp_path / WHITENED
     assert (merge_records(folder)[0][-1].merge_rule, decays(folder)) == ("whitened", [True, True])
@@ -256,7 +268,7 @@ def test_a_stored_run_with_whitened_rounds_and_separate_weight_decay_resumes(rel
     assert "is now applied once" not in (folder / "logs/broker.jsonl").read_text()
 
 
-@of_releases(ELEVENTH, TWELFTH)
+@of_releases(ELEVENTH, TWELFTH, THIRTEENTH)
 def test_a_stored_checkpoint_exports_the_weights_of_its_run_without_the_store(release, tmp_path):
     shutil.copytree(tmp_path / WHITENED / "workers", "saved")
     stopped = (tmp_path / WHITENED).rename("moved")
@@ -343,6 +355,7 @@ def flat_weights(folder):
         (TENTH, "lora"),
         (ELEVENTH, "lora"),
         (TWELFTH, "lora"),
+        (THIRTEENTH, "lora"),
         soak(THIRD, "qlora"),
         soak(EIGHTH, "lora"),
         soak(NINTH, "lora"),

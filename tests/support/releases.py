@@ -53,7 +53,7 @@ PUBLIC = {
 }
 """Module -> its public names. None stands for `__all__`, or else for all that it defines."""
 
-GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
+GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --set=task.context=8"
 FIXED = "--sync.interval-steps=8 --sync.num-fragments=2"
 DETERMINISTIC = "--deterministic"
 ROLLED_BACK = "rolled-back"
@@ -145,16 +145,22 @@ RUNS = {
         WHITENED: DECAYING,
         "lora": f"{REPEATABLE.replace('chats', 'tasks')} --lora-rank=2 --epochs=1 --learning-rate=0.003",
     },
+    "b5e92e38": {
+        WHITENED: DECAYING,
+        "lora": f"{REPEATABLE.replace('chats', 'tasks')} --lora-rank=2 --epochs=1 --learning-rate=0.003",
+    },
 }
 """Release -> run folder -> flags of `isles up`."""
 NEWEST = list(RUNS)[-1]
+KILLED_WITH_OUTBOX = {
+    KILLED: f"{DECAYING} {CHECKPOINTS}",
+    OUTBOX: f"{PAIR} --relays --no-evaluator --weight-decay=0.5 {FIXED} {CHECKPOINTS}",
+}
 KILLED_RUNS = {
     "2d94610-killed": {KILLED: f"{PAIR} --tokens=12000 {FIXED} {CHECKPOINTS}"},
     "37463dd6-killed": {KILLED: f"{DECAYING} {CHECKPOINTS}"},
-    "782301a0": {
-        KILLED: f"{DECAYING} {CHECKPOINTS}",
-        OUTBOX: f"{PAIR} --relays --no-evaluator --weight-decay=0.5 {FIXED} {CHECKPOINTS}",
-    },
+    "782301a0": KILLED_WITH_OUTBOX,
+    "b5e92e38": KILLED_WITH_OUTBOX,
 }
 """Archive -> run folder -> flags of `isles up`. An archive's name begins with its release."""
 SHARED_STORES = {"f0f8e32c"}
@@ -181,6 +187,8 @@ def check_out(commit, folder):
     if (api := folder / "isles" / "isles").is_dir():  # the top of the package, as an installation has it
         shutil.copytree(api, api.parent, dirs_exist_ok=True)
     (folder / "isles" / "__init__.py").touch()
+    if not (entry := folder / "isles" / "ops" / "main.py").exists():  # `RELEASED_ISLES` then fits every release
+        entry.write_text("from isles.ops.cli.main import main\n")
     return {**os.environ, "PYTHONPATH": python_path(folder)}
 
 
