@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 BARS: Final = "▁▂▃▄▅▆▇█"
+NOT_FINITE: Final = "not finite"
+"""Shown for NaN and infinity."""
 FILE_WIDTH: Final = 120
 """Output width in columns for files and pipes."""
 
@@ -74,7 +76,7 @@ def loss_text(value: float) -> str:
 def metric_text(value: float | None) -> str:
     """Format a validation metric of any size. None stands for NaN or infinity."""
     if value is None:
-        return "not finite"
+        return NOT_FINITE
     return f"{value:.4f}" if not value or 0.001 <= abs(value) < 1e6 else f"{value:.3e}"
 
 

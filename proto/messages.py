@@ -45,6 +45,7 @@ from isles.proto.run.record import (
     RunRecord,
     Scalar,
     Share,
+    TokenUnit,
 )
 from isles.proto.run.release import RELEASE, UNSTATED, is_own_release
 from isles.proto.runtime.advice import Advice
@@ -841,7 +842,9 @@ class Sample(Part):
     gauges: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
     """Means of `learners`, `tokens_per_second`, `blocked_fraction`, `trained_seconds` and `waited_seconds`."""
     metrics: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
-    """Means of the workers' metrics."""
+    """Means of the workers' finite metrics."""
+    not_finite: Annotated[tuple[MetricName, ...], Field(max_length=METRICS_MAX, fail_fast=True)] = ()
+    """The metrics that, at the end of the interval, were NaN or infinite on every worker that reports them."""
     is_undone: bool = False
     """As in a report."""
 
@@ -1628,6 +1631,8 @@ class Status(Versioned):
     """The name that Compose's NEXT_RUN gave the run, if any."""
     script_settings: dict[ScriptText, tuple[ScriptText, ...]] = {}
     """The values that the workers have sent in `Report.settings`. Set with `telemetry`."""
+    token_unit: TokenUnit = "tokens"
+    """As in the run record."""
 
     @property
     def num_learners(self) -> int:

@@ -12,6 +12,8 @@ from isles.proto.run.record import parse_stored_record
 
 NOTE: Final = "migration"
 """Key of the value that holds what the migration changed, until a broker has logged it."""
+SEPARATE_DECAY_FORMAT: Final = 14
+"""From this format on, every run applies its weight decay once, and its record no longer says so."""
 MIGRATED: Final = "An earlier release stored this run. It continues with today's synchronisation rules."
 DECAY_CHANGED: Final = (
     " Its weight decay was multiplied by about 2 to 4, and is now applied once. If you lowered the decay to make up "
@@ -31,7 +33,8 @@ def migrate_store(index: Index) -> None:
             except ValueError:
                 return  # whoever reads the record reports the damage
             index.put_value(RUN_RECORD, record.model_dump_json().encode())
-            note = {"from_format": found, "is_decay_changed": multiplied_weight_decay(json.loads(stored))}
+            is_changed = found < SEPARATE_DECAY_FORMAT and multiplied_weight_decay(json.loads(stored))
+            note = {"from_format": found, "is_decay_changed": is_changed}
             index.put_value(NOTE, json.dumps(note).encode())
         index.put_value(FORMAT_KEY, str(FORMAT).encode())
 

@@ -89,6 +89,7 @@ def make_status(
         relays=relays,
         sync=None if record is None else make_sync_info(record, heads),
         rollback=None if record is None else record.last_rollback,
+        token_unit="tokens" if record is None else record.token_unit,
     )
 
 

@@ -54,3 +54,10 @@ def mean_metrics(weighted: Iterable[tuple[Mapping[str, float | None], int]]) -> 
                 weights[name] += weight
     names = sorted(sums, key=lambda name: (name not in (LOSS_METRIC, LEARNING_RATE_METRIC), -weights[name], name))
     return {name: sums[name] / weights[name] for name in names[:METRICS_MAX]}
+
+
+def not_finite_names(reports: Sequence[Mapping[str, float | None]]) -> tuple[str, ...]:
+    """Return the metrics that are reported, but nowhere with a finite value. Beyond the limit, keep the loss."""
+    names = {name for metrics in reports for name in metrics}
+    names -= {name for metrics in reports for name, value in metrics.items() if value is not None}
+    return tuple(sorted(names, key=lambda name: (name != LOSS_METRIC, name))[:METRICS_MAX])

@@ -22,13 +22,14 @@ from isles.brokers.core.relay_registry import RelayRegistry
 from isles.brokers.core.status import measure_progress
 from isles.brokers.core.undone import marked
 from isles.brokers.monitoring.activity import Activity
-from isles.brokers.monitoring.history import add_sample, mean_metrics
+from isles.brokers.monitoring.history import add_sample, mean_metrics, not_finite_names
 from isles.brokers.monitoring.timeline import add_entries, is_notable, make_entry
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.sql.encoding import encode
 from isles.proto.messages import (
     TELEMETRY_PAGE,
     LearnerActivity,
+    LearnerReport,
     MergeInput,
     Part,
     Progress,
@@ -196,7 +197,7 @@ class Recorder:
         totals, progress = measure_progress(self._index, self._record, self._index.heads(), membership.tokens_produced)
         if (unix, totals.merged) == (last.unix, last.merged):  # the flush at shutdown, straight after a periodic one
             return None
-        gauges, metrics = self._measure_learners()
+        gauges, reports = self._measure_learners()
         return Sample(
             seq=last.seq + 1,
             unix=max(0.0, unix),
@@ -209,11 +210,12 @@ class Recorder:
             bytes_up=totals.bytes_up,
             bytes_down=totals.bytes_down,
             gauges=gauges,
-            metrics=metrics,
+            metrics=mean_metrics((report.metrics, 1) for report in reports),
+            not_finite=not_finite_names([report.metrics for report in reports]),
         )
 
-    def _measure_learners(self) -> tuple[dict[str, float], dict[str, float]]:
-        """Return a sample's gauges and metrics. Metrics include learners that stopped since the last sample."""
+    def _measure_learners(self) -> tuple[dict[str, float], list[LearnerReport]]:
+        """Return a sample's gauges and reports. These include learners that stopped since the last sample."""
         known, infos = self._activity.learners, self._membership.infos()
         training = {name for name in self._membership.training if name in known and known[name].presence != "silent"}
         before, self._sampled_steps = self._sampled_steps, {one.learner: one.steps for one in infos}
@@ -225,7 +227,7 @@ class Recorder:
         }
         if reports:
             gauges["blocked_fraction"] = fmean(report.blocked_fraction for report in reports)
-        return gauges | self._measure_waiting(training), mean_metrics((report.metrics, 1) for report in reports)
+        return gauges | self._measure_waiting(training), reports
 
     def _measure_waiting(self, training: set[str]) -> dict[str, float]:
         """Sum the times that the learners whom rounds wait for have reported since the last sample."""

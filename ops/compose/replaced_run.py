@@ -22,6 +22,7 @@ from isles.ops.processes.child_process import child_environment, isles_command
 from isles.ops.run_dir import atomic_write
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import UsageError
+from isles.proto.messages import LOSS_METRIC
 from isles.proto.observability.printed_errors import find_error
 from isles.workers.trainer.tasks.base import BUILT_IN
 from isles.workers.trainer.tasks.kinds import kind_of
@@ -61,6 +62,7 @@ def write_results(
             has_lost_evaluator=True,
             record=record,
             train_loss=view.train_loss,
+            is_train_loss_not_finite=LOSS_METRIC in view.not_finite,
             num_learners_peak=view.num_learners_peak,
             settings=settings_of(record, given),
         )

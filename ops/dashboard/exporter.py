@@ -15,7 +15,8 @@ from prometheus_client import CollectorRegistry, Metric, generate_latest
 from prometheus_client.registry import Collector
 
 from isles.ops.monitor.view import WORKING_STATES, LearnerState, LearnerView, RunView, Verdict
-from isles.proto.messages import Status, SyncInfo
+from isles.proto.messages import LOSS_METRIC, Status, SyncInfo
+from isles.proto.observability.validation import LOSS_NAME
 from isles.proto.rules.automatic import FIXED_BY
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -137,8 +138,8 @@ def _add_totals(samples: _Samples, view: RunView) -> None:
     totals = view.totals
     samples.add("progress_ratio", view.progress)
     samples.add("parameters", view.num_parameters)
-    samples.add("train_loss", view.train_loss)
-    samples.add("validation_loss", view.validation_loss)
+    samples.add("train_loss", math.nan if LOSS_METRIC in view.not_finite else view.train_loss)
+    samples.add("validation_loss", math.nan if LOSS_NAME in view.not_finite else view.validation_loss)
     samples.add("goodput_ratio", view.goodput)
     samples.add("tokens_trained_total", totals.tokens_produced)
     samples.add("tokens_merged_total", totals.tokens_merged)
@@ -152,7 +153,8 @@ def _add_totals(samples: _Samples, view: RunView) -> None:
     samples.add("payload_bytes_total", totals.bytes_up, direction="up")
     samples.add("payload_bytes_total", totals.bytes_down, direction="down")
     for name, series in sorted(view.history.evaluations.items())[:METRIC_NAMES_MAX]:
-        samples.add("evaluation", series[-1].value if series else None, name=name)
+        last = series[-1].value if series else None
+        samples.add("evaluation", math.nan if name in view.not_finite else last, name=name)
 
 
 def _add_sites(samples: _Samples, view: RunView) -> None:

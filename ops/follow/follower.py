@@ -24,7 +24,7 @@ from isles.ops.monitor.health import place_text
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.errors import UsageError
-from isles.proto.messages import LearnerInfo, Status
+from isles.proto.messages import LOSS_METRIC, LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.observability.validation import NAME_PREFIX, coverage_text, examples_of, values_in
 from isles.proto.run.manifest import Manifest, summarize_roles
@@ -154,6 +154,7 @@ class Follower:
             has_lost_evaluator=end.has_lost_evaluator,
             record=record,
             train_loss=poller.view.train_loss if poller.view else None,
+            is_train_loss_not_finite=poller.view is not None and LOSS_METRIC in poller.view.not_finite,
             num_learners_peak=poller.view.num_learners_peak if poller.view else 0,
             settings=settings_of(record, given_paths(self._folder), run_state) if record else {},
         )
@@ -199,7 +200,8 @@ class Follower:
         self.budget = None if status.sites_awaited and self.view.tokens_per_epoch else budget
         if before is not None and budget != before:
             verb = "raised" if budget.exceeds(before) else "lowered"
-            self.view.note(self._clock.now(), f"budget {verb} from {before.amount} to {budget.amount} {budget.unit}")
+            unit = status.token_unit if budget.tokens else budget.unit
+            self.view.note(self._clock.now(), f"budget {verb} from {before.amount} to {budget.amount} {unit}")
 
     def _follow_epoch(self, budget: Budget, *, is_waiting: bool) -> None:
         """Adopt the size of an epoch over all sites, which the record has from the end of the wait for them."""

@@ -22,6 +22,7 @@ from rich.text import Text
 
 from isles.ops.follow.summary_text import change_text, loss_unit
 from isles.ops.format import (
+    NOT_FINITE,
     amount,
     counted,
     loss_text,
@@ -40,8 +41,8 @@ from isles.ops.processes.activities import AWAITING_SITES, SCRIPT, activities_te
 from isles.ops.processes.child import Child
 from isles.ops.terminal.alerts import SHOWN_MAX, finding_label, finding_lines
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
-from isles.ops.terminal.status import COLUMNS, STYLES
-from isles.proto.messages import RelayInfo, Status
+from isles.ops.terminal.status import COLUMNS, STYLES, column_heading
+from isles.proto.messages import LOSS_METRIC, RelayInfo, Status
 from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.proto.run.record import Budget
 from isles.workers.trainer.tasks.base import BUILT_IN
@@ -129,8 +130,6 @@ class ProgressView:
     """Lines that are printed once, and stay in the terminal after the run."""
     tokens_per_epoch: float = 0.0
     """0 unless the user counts in epochs."""
-    token_unit: str = "tokens"
-    """The word for what the task counts as tokens."""
 
     def warn(self, now: float, warned: LoggedWarning) -> None:
         """Record a child's warning."""
@@ -145,6 +144,10 @@ class ProgressView:
     def status(self) -> Status | None:
         """The broker's latest status, or None if there is no run yet."""
         return self.run.status if self.run is not None and self.run.run else None
+
+    @property
+    def token_unit(self) -> str:
+        return self.run.token_unit if self.run is not None else "tokens"
 
     @property
     def findings(self) -> list[Finding]:
@@ -176,13 +179,16 @@ class ProgressView:
         return sum(learner.tokens_per_second for learner in learners if not self.activities.get(learner.learner))
 
     @property
-    def train_loss(self) -> float | None:
+    def train_loss_text(self) -> str:
+        """The training loss, or an empty string if there is none yet."""
         if self.run is None:
-            return None
+            return ""
+        if LOSS_METRIC in self.run.not_finite:
+            return NOT_FINITE
         if self.run.train_loss is not None:
-            return self.run.train_loss
+            return loss_text(self.run.train_loss)
         losses = [learner.loss for learner in self.run.learners if learner.loss is not None]
-        return fmean(losses) if losses else None
+        return loss_text(fmean(losses)) if losses else ""
 
     @property
     def seconds_left(self) -> float | None:
@@ -335,9 +341,11 @@ def progress_line(view: ProgressView, now: float) -> str:
     if view.shown_phase != "training":
         return ", ".join([phase, *_problems(view, status)])
     parts = [percent(status.shown_progress), _done_text(view, status)]
-    if view.train_loss is not None:
-        parts.append(f"training loss {loss_text(view.train_loss)}")
-    if len(points := view.curve.points) > 1 and view.curve.last is not None:
+    if view.train_loss_text:
+        parts.append(f"training loss {view.train_loss_text}")
+    if view.curve.is_not_finite:
+        parts.append(f"validation loss {NOT_FINITE}")
+    elif len(points := view.curve.points) > 1 and view.curve.last is not None:
         parts.append(f"validation loss {loss_text(points[0].value)} -> {loss_text(view.curve.last)}")
     parts += [f"{name} {text}" for name, text in _other_metrics(view)]
     if (left := view.seconds_left) is not None and not view.is_stale(now):
@@ -517,10 +525,12 @@ def _metrics(view: ProgressView, status: Status) -> RenderableType:
     grid.add_row("progress", bar)
     if view.tokens_per_second:
         grid.add_row("speed", f"{rate(view.tokens_per_second)} {view.token_unit}/s")
-    if view.run is not None and view.train_loss is not None:
+    if view.run is not None and view.train_loss_text:
         curve = sparkline([point.value for point in view.run.history.train_loss], SPARK_WIDTH)
-        grid.add_row("training loss", Text.assemble((f"{loss_text(view.train_loss)}  ", "bold"), (curve, "cyan")))
-    if view.curve.points:
+        grid.add_row("training loss", Text.assemble((f"{view.train_loss_text}  ", "bold"), (curve, "cyan")))
+    if view.curve.is_not_finite:
+        grid.add_row("validation loss", Text(NOT_FINITE, style="bold yellow"))
+    elif view.curve.points:
         grid.add_row("validation loss", _validation_loss(view))
     for name, text in _other_metrics(view):
         grid.add_row(Text(name), text)
@@ -552,7 +562,8 @@ def _validation_loss(view: ProgressView) -> Text:
 def _process_table(view: ProgressView, now: float) -> RenderableType:
     starting = view.starting
     columns = LEARNER_COLUMNS[:-1] if starting else LEARNER_COLUMNS  # an activity needs the room, at 80 columns
-    table = make_table(("process", "region", "state"), (*columns, "silent", "restarts"))
+    headings = [column_heading(name, view.token_unit) for name in columns]
+    table = make_table(("process", "region", "state"), (*headings, "silent", "restarts"))
     learners = {learner.learner: learner for learner in view.run.learners} if view.run is not None else {}
     relays = {relay.relay: relay for relay in view.status.relays} if view.status is not None else {}
     seen_unix = {name: relay.last_seen_unix for name, relay in relays.items()}

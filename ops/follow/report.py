@@ -35,8 +35,7 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None, hi
     console = make_console()
     plan = first_step_plan(folder.logs)
     best = better_than_last(folder, summary)
-    counts_examples = plan.get("unit") == "examples"
-    console.print(render_summary(summary, counts_examples=counts_examples, kept=best.description if best else None))
+    console.print(render_summary(summary, kept=best.description if best else None))
     hints = hints or Hints()
     steps = dict(hints.next_steps(folder, summary.status, summary.task, budget, best))
     if summary.early_stop is not None and "train longer" in steps:

@@ -15,7 +15,7 @@ from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.proto.messages import LOSS_METRIC, BestValidation, EarlyStop, RelayInfo, Status
 from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.proto.run.manifest import Manifest
-from isles.proto.run.record import RunRecord, Scalar
+from isles.proto.run.record import RunRecord, Scalar, TokenUnit
 
 LOSSES_MAX: Final = 200
 """Maximum loss points in a summary: enough to plot, and under 20 KB."""
@@ -68,6 +68,8 @@ class Summary(BaseModel):
     """From NEXT_RUN, or else a chosen `run.id`, or else the run folder."""
     task: str = "gpt"
     progress: float = 0.0
+    token_unit: TokenUnit = "tokens"
+    """What the counts of tokens stand for."""
     tokens_produced: int = 0
     tokens_merged: int = 0
     examples_missed: int = 0
@@ -104,7 +106,8 @@ class Summary(BaseModel):
     early_stop: EarlyStop | None = None
     """Set if early stopping ended the run."""
     train_loss_last: float | None = None
-    """Mean loss of the workers' last steps."""
+    """Mean loss of the workers' last steps. None if it is unknown or not finite."""
+    is_train_loss_not_finite: bool = False
     participation_mean: float = 0.0
     staleness_mean: float = 0.0
     fraction_mean: float = 0.0
@@ -191,6 +194,7 @@ def summarise(
     has_lost_evaluator: bool = False,
     record: RunRecord | None = None,
     train_loss: float | None = None,
+    is_train_loss_not_finite: bool = False,
     num_learners_peak: int = 0,
     settings: Mapping[str, Scalar] | None = None,
 ) -> Summary:
@@ -211,6 +215,7 @@ def summarise(
         "task": task,
         "corpus_digest": corpus_digest,
         "train_loss_last": train_loss,
+        "is_train_loss_not_finite": is_train_loss_not_finite,
         "num_learners_peak": num_learners_peak,
         **({} if record is None else _model_fields(record)),
     }
@@ -241,6 +246,7 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
         "run": status.run,
         "name": status.name or status.run,
         "progress": status.shown_progress,
+        "token_unit": status.token_unit,
         "best": status.best,
         "early_stop": status.early_stop,
         "tokens_produced": totals.tokens_produced,

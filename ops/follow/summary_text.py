@@ -10,7 +10,17 @@ from rich.table import Table
 from rich.text import Text
 
 from isles.ops.follow.summary import RelayLink, Summary
-from isles.ops.format import amount, bytes_text, counted, loss_text, metric_text, percent, seconds_text, sparkline
+from isles.ops.format import (
+    NOT_FINITE,
+    amount,
+    bytes_text,
+    counted,
+    loss_text,
+    metric_text,
+    percent,
+    seconds_text,
+    sparkline,
+)
 from isles.ops.monitor.loss_curve import Metric
 from isles.ops.monitor.sync_text import describe_rounds, describe_shares
 from isles.ops.terminal.sites import render_sites
@@ -24,7 +34,7 @@ HEADLINES: Final = {"finished": "Finished", "interrupted": "Interrupted", "faile
 STYLES: Final = {"finished": "bold green", "interrupted": "bold yellow", "failed": "bold red"}
 
 
-def render_summary(summary: Summary, *, counts_examples: bool = False, kept: BestModel | None = None) -> RenderableType:
+def render_summary(summary: Summary, *, kept: BestModel | None = None) -> RenderableType:
     """Render the summary. It leads with `kept`, a model that is better than the last."""
     head = Text.assemble(
         (HEADLINES[summary.status], STYLES[summary.status]),
@@ -37,17 +47,16 @@ def render_summary(summary: Summary, *, counts_examples: bool = False, kept: Bes
         return Group(Text(), head, *warnings, Text())
     sites = [
         Padding(part, (0, 0, 0, 2), expand=False)
-        for part in render_sites(summary.sites, summary.site_mean, is_live=False)
+        for part in render_sites(summary.sites, summary.site_mean, is_live=False, unit=summary.token_unit)
     ]
-    return Group(Text(), head, *warnings, Text(), _summary_grid(summary, counts_examples, kept), *sites, Text())
+    return Group(Text(), head, *warnings, Text(), _summary_grid(summary, kept), *sites, Text())
 
 
-def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | None) -> Table:
+def _summary_grid(summary: Summary, kept: BestModel | None) -> Table:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim", no_wrap=True, min_width=len("  validation loss"))
     grid.add_column()
-    is_classifier = summary.val_accuracy_last is not None and kind_of(summary.task).needs_model
-    unit = "examples" if counts_examples or is_classifier else "tokens"
+    unit = summary.token_unit
     if kept is not None:
         where = f"at {amount(kept.tokens)} {unit}" if kept.round else "before training"
         best_loss = (loss_text(kept.validation_loss), "bold")
@@ -55,7 +64,9 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
     _add_validation(grid, summary, unit)
     if kept is None and (best := summary.best) is not None and summary.early_stop is not None:
         grid.add_row("  best loss", f"{loss_text(best.loss)} at {amount(best.tokens)} {unit}")
-    if summary.train_loss_last is not None:
+    if summary.is_train_loss_not_finite:
+        grid.add_row("  training loss", Text(NOT_FINITE, style="yellow"))
+    elif summary.train_loss_last is not None:
         grid.add_row("  training loss", loss_text(summary.train_loss_last))
     fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0
     grid.add_row(
@@ -73,7 +84,7 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
         grid.add_row(
             "  contributions", f"{outcomes.merged} merged, {outcomes.rejected} rejected, {outcomes.expired} expired"
         )
-    _add_work(grid, summary)
+    _add_work(grid, summary, unit)
     grid.add_row("  traffic", f"{bytes_text(summary.bytes_up)} up, {bytes_text(summary.bytes_down)} down")
     if summary.relays:
         grid.add_row("  relays", "\n".join(_link(relay) for relay in summary.relays))
@@ -83,7 +94,12 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
 
 
 def _add_validation(grid: Table, summary: Summary, unit: str) -> None:
-    if summary.val_loss_last is not None:
+    earlier = ""
+    if summary.losses:
+        earlier = f"; it was {loss_text(summary.losses[-1].value)} at {amount(summary.losses[-1].tokens)} {unit}"
+    if summary.is_val_loss_not_finite:
+        grid.add_row("  validation loss", Text(NOT_FINITE + earlier, style="yellow"))
+    elif summary.val_loss_last is not None:
         first = "unknown" if summary.val_loss_first is None else loss_text(summary.val_loss_first)
         loss = Text.assemble(
             f"{first} → ",
@@ -93,21 +109,19 @@ def _add_validation(grid: Table, summary: Summary, unit: str) -> None:
         loss.append(sparkline([loss.value for loss in summary.losses], SPARK_WIDTH), style="cyan")
         grid.add_row("  validation loss", loss)
         measured = summary.losses[-1].tokens if summary.losses else 0.0
-        if not summary.is_validated:  # a loss that is not finite is only logged
+        if not summary.is_validated:
             remedy = "see the evaluator's log" if summary.task else "validate after load_final_weights()"
-            text = f"measured at {amount(measured)} tokens; the last parameters have none: {remedy}"
+            text = f"measured at {amount(measured)} {unit}; the last parameters have none: {remedy}"
             grid.add_row("", Text(text, style="yellow"))
     elif summary.losses:
-        last = summary.losses[-1]
-        text = f"unknown for the final model; it was {loss_text(last.value)} at {amount(last.tokens)} tokens"
-        grid.add_row("  validation loss", Text(text, style="yellow"))
+        grid.add_row("  validation loss", Text(f"unknown for the final model{earlier}", style="yellow"))
     for name, metric in summary.val_metrics.items():
         when = "" if name in summary.final_metrics else f" at {amount(metric.tokens)} {unit}, not for the final model"
         grid.add_row(Text(f"  {name}"), Text.assemble(change_text(metric, "→"), (when, "yellow")))
 
 
-def _add_work(grid: Table, summary: Summary) -> None:
-    for part in (*describe_shares(summary.workers), *describe_rounds(summary.rounds)):
+def _add_work(grid: Table, summary: Summary, unit: str) -> None:
+    for part in (*describe_shares(summary.workers, unit=unit), *describe_rounds(summary.rounds, unit)):
         grid.add_row(f"  {part.name}", Text(f"{part.value} ({part.mode})"))
     if summary.rounds is not None and summary.rounds.advice:
         grid.add_row("", Text(summary.rounds.advice, style="yellow"))

@@ -49,8 +49,8 @@ class ChildLogs:
         """Worker -> the flags that set that size."""
         self.warmup_fraction = 0.0
         """The part of the budget that the warm-up takes, as a worker last stated it."""
-        self.counts_examples = False
-        """Whether a worker has said that its task counts examples as tokens."""
+        self.step_unit = "tokens"
+        """The unit of `tokens_per_step`, which workers state before there is a run record."""
         self.choices: dict[str, str] = {}
         """Each distinct choice that a process has made about its model, device or memory -> its text, in order."""
         self.notices: list[str] = []
@@ -92,7 +92,7 @@ class ChildLogs:
         return warnings
 
     def _note_steps(self, child: str, line: Line) -> None:
-        self.counts_examples |= line.get("unit") == "examples"
+        self.step_unit = printable(str(line.get("unit", self.step_unit)))
         if isinstance(warmup := line.get("warmup_fraction"), float) and 0 <= warmup <= 1:
             self.warmup_fraction = warmup
         if size := _size(line, "tokens_per_step"):

@@ -89,8 +89,6 @@ class Launch:
     has_dashboard: bool = False
     logins: Logins = field(default_factory=Logins)
     """The first connections to the hosts."""
-    token_unit: str = "tokens"
-    """The word for what the task counts as tokens."""
 
     def run(self) -> int:
         """Run to completion and return the exit code. Raises RunFailedError if the run fails."""
@@ -249,7 +247,6 @@ class Launch:
             started_at=now,
             task=self._task,
             tokens_per_epoch=self.folder.read_epoch_size(),
-            token_unit=self.token_unit,
             restarts_before=sum(self.state.restarts.values()),
         )
         if self.stops.notice:

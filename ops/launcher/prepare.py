@@ -41,7 +41,6 @@ from isles.workers.trainer.training.run_task import (
     task_kind,
     task_name,
 )
-from isles.workers.trainer.training.step_count import token_unit
 
 WORKER_SOURCES: Final = ("data", "eval_data")
 """Settings with which `--set worker.NAME.KEY=PATH` gives one worker files of its own."""
@@ -53,7 +52,6 @@ class Preparation:
 
     budget: Budget
     default_epochs: float | None = None
-    token_unit: str = "tokens"
 
 
 def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[str, str]) -> Preparation:
@@ -103,7 +101,7 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
         except ConfigError as error:
             raise ConfigError(f"{without_secrets(str(settings.get('data', '')))}: {error}") from error
     shared_task_settings(task)  # downloads the weights, after the data turned out to be usable
-    return Preparation(plan_budget(config, task, record), task.default_epochs, token_unit(task))
+    return Preparation(plan_budget(config, task, record), task.default_epochs)
 
 
 def own_sources(worker_settings: Mapping[str, str], worker: str) -> dict[str, str]:

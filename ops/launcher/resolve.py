@@ -86,8 +86,6 @@ class ResolvedRun:
     budget: Budget
     tokens_per_epoch: float
     """0 unless the user counts in epochs."""
-    token_unit: str
-    """The word for what the task counts as tokens."""
     faults: Plan | None
     final_summary: Mapping[str, Any] | None
     """The stored summary if the run has finished and gets no new budget, so that there is nothing to launch."""
@@ -145,7 +143,6 @@ def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins) -> Res
         changes=changes,
         budget=prepared.budget if record is None else record.budget,
         tokens_per_epoch=0.0 if request.script else tokens_per_epoch,
-        token_unit=prepared.token_unit,
         faults=faults,
         final_summary=summary if is_finished and BUDGET_KEYS.isdisjoint(changes) else None,
     )

@@ -131,7 +131,6 @@ def _launch(
         script=script,
         has_dashboard=request.has_dashboard,
         logins=logins,
-        token_unit=run.token_unit,
     )
     with recording_script(request.script, folder) if request.script else nullcontext():
         return launch.run()

@@ -19,9 +19,9 @@ from isles.workers.learner.sync.short_run import MEASURED_STEPS_MIN, Batching, S
 class StepNotice:
     """Announces the count once, and again if a new budget or other workers change it."""
 
-    def __init__(self, tokens_per_epoch: float, unit: str = "tokens") -> None:
-        """`tokens_per_epoch` is 0 unless the user counts in epochs. `unit` is the word for the task's tokens."""
-        self.unit = unit
+    def __init__(self, tokens_per_epoch: float) -> None:
+        """`tokens_per_epoch` is 0 unless the user counts in epochs."""
+        self.unit = "tokens"
         self.tokens_per_epoch = tokens_per_epoch
         self.warmup_fraction = 0.0
         self._num_announced: int | None = None

@@ -168,7 +168,7 @@ class Supervisor:
         self._failed: set[str] = set()
         self._logs = ChildLogs({name: folder.log(name) for name in processes.commands})
         self._num_choices_shown = 0
-        self._step_notice = StepNotice(self._view.tokens_per_epoch, self._view.token_unit)
+        self._step_notice = StepNotice(self._view.tokens_per_epoch)
         self._began_at = self._written_at = self._logs_read_at = clock.now()
         self._is_state_refused = False
         self._is_refused = False
@@ -403,8 +403,6 @@ class Supervisor:
                     self._policy.last_warning = f"last {warning_line(warned, 0)}"
             self._view.notices += self._logs.notices
             self._logs.notices.clear()
-            if self._logs.counts_examples:
-                self._view.token_unit = self._step_notice.unit = "examples"
 
     def _note_start(self) -> None:
         """Follow what each process does until it is at work, and announce the run's optimizer steps."""
@@ -428,7 +426,7 @@ class Supervisor:
                 if child.role == "worker" and not child.failure and child.host != "removed"
             ]
             notice, logs = self._step_notice, self._logs
-            notice.warmup_fraction = logs.warmup_fraction
+            notice.warmup_fraction, notice.unit = logs.warmup_fraction, logs.step_unit
             if self._processes.script is None:
                 view.notices += notice.poll(view.budget, workers, logs.tokens_per_step, view.status, logs.batching)
             else:

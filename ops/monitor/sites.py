@@ -77,7 +77,7 @@ def _notes(mean: SiteMean, counted: Mapping[str, ReportInfo], status: Status) ->
         tokens = [report.tokens for report in counted.values()]
         first, last = amount(min(tokens)), amount(max(tokens))
         span = f"about {last}" if first == last else f"{first} to {last}"
-        yield f"The mean mixes versions of the model, at {span} tokens."
+        yield f"The mean mixes versions of the model, at {span} {status.token_unit}."
     if status.has_ended and not mean.is_final:
         behind = [site for site, report in counted.items() if not _is_final(report, status)]
         yield f"The final model has not been validated at {_few(behind)}."

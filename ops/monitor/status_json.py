@@ -27,6 +27,8 @@ def view_as_json(view: RunView) -> dict[str, Any]:
         "tokens_per_second": view.tokens_per_second,
         "train_loss": view.train_loss,
         "validation_loss": view.validation_loss,
+        "not_finite": sorted(view.not_finite),
+        "token_unit": view.token_unit,
         "participation": view.participation,
         "goodput": view.goodput,
         "rounds": None if view.rounds is None else asdict(view.rounds),

@@ -81,6 +81,7 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> Ru
         script_settings=script_settings.read(index),
         sync=None if record is None else make_sync_info(record, heads),
         rollback=None if record is None else record.last_rollback,
+        token_unit="tokens" if record is None else record.token_unit,
         best=with_point_round(index, record, validations.best),
         unix=max([*times, *(one.committed_unix for one in heads), *(one.last_seen_unix for one in learners)]),
         telemetry=Telemetry(

@@ -37,55 +37,57 @@ class SyncPart(NamedTuple):
     mode: str
 
 
-def describe_rounds(rounds: RoundsView | None) -> tuple[SyncPart, ...]:
+def describe_rounds(rounds: RoundsView | None, unit: str = "tokens") -> tuple[SyncPart, ...]:
     """Return the number and length of the rounds, the share of time spent waiting, the stragglers and the limit."""
     if rounds is None:
         return ()
     count = f"{rounds.per_fragment:,} per fragment"
     if rounds.steps is None or rounds.seconds is None:
-        return (SyncPart("rounds", count, "length not measured"), *_stragglers(rounds))
+        return (SyncPart("rounds", count, "length not measured"), *_stragglers(rounds, unit))
     length = f"latency {brief(rounds.seconds)} or {counted(max(1, round(rounds.steps)), 'step')}"
     waiting = f"{100 * rounds.waiting_fraction:.0f} % of time waiting" if rounds.waiting_fraction else "no waiting"
     training = f"{100 * (1 - (rounds.waiting_fraction or 0)):.0f} % of time training"
     if rounds.recent_waiting_fraction is not None:
         training = f"{100 * (1 - rounds.recent_waiting_fraction):.0f} % of recent time training"
     limit = [SyncPart("limited by", rounds.limited_by, training)] if rounds.limited_by else []
-    return (SyncPart("rounds", f"{count}, {length}", waiting), *_stragglers(rounds), *limit)
+    return (SyncPart("rounds", f"{count}, {length}", waiting), *_stragglers(rounds, unit), *limit)
 
 
-def _stragglers(rounds: RoundsView) -> list[SyncPart]:
+def _stragglers(rounds: RoundsView, unit: str) -> list[SyncPart]:
     parts = [
         SyncPart(
             "straggler",
             f"{one.learner} has {cause_text(one.cause, one.seconds)}",
-            f"{percent(one.merged_share)} of merged tokens; "
+            f"{percent(one.merged_share)} of merged {unit}; "
             + (f"rounds wait because of {one.needed_by}" if one.needed_by else "rounds do not wait"),
         )
         for one in rounds.stragglers[:STRAGGLERS_SHOWN]
     ]
     if rest := rounds.stragglers[STRAGGLERS_SHOWN:]:
         share = percent(sum(one.merged_share for one in rest))
-        parts.append(SyncPart("stragglers", f"{len(rest):,} more", f"{share} of merged tokens"))
+        parts.append(SyncPart("stragglers", f"{len(rest):,} more", f"{share} of merged {unit}"))
     return parts
 
 
-def describe_shares(workers: Sequence[WorkerShare], shown: Collection[str] = ()) -> list[SyncPart]:
+def describe_shares(
+    workers: Sequence[WorkerShare], shown: Collection[str] = (), unit: str = "tokens"
+) -> list[SyncPart]:
     """Describe each region of a large fleet, or else each worker that is not already `shown` in a table."""
     if len(workers) <= WORKERS_SHOWN:
-        return [_share("worker", one.learner, [one]) for one in workers if one.learner not in shown]
+        return [_share("worker", one.learner, [one], unit) for one in workers if one.learner not in shown]
     regions: dict[str, list[WorkerShare]] = {}
     for one in workers:
         regions.setdefault(one.region, []).append(one)
     return [
-        _share("region", f"{name}, {counted(sum(one.num_workers for one in its), 'worker')}", its)
+        _share("region", f"{name}, {counted(sum(one.num_workers for one in its), 'worker')}", its, unit)
         for name, its in sorted(regions.items())
     ]
 
 
-def _share(kind: str, name: str, workers: Sequence[WorkerShare]) -> SyncPart:
+def _share(kind: str, name: str, workers: Sequence[WorkerShare], unit: str) -> SyncPart:
     waits = [one.waiting_fraction for one in workers if one.waiting_fraction is not None]
     waiting = f"{percent(fmean(waits))} of time waiting" if waits else "waiting not measured"
-    return SyncPart(kind, f"{name}: {percent(sum(one.merged_share for one in workers))} of merged tokens", waiting)
+    return SyncPart(kind, f"{name}: {percent(sum(one.merged_share for one in workers))} of merged {unit}", waiting)
 
 
 def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:

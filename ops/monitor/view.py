@@ -280,8 +280,14 @@ class RunView:
     num_parameters: int = 0
     totals: Totals = field(default_factory=Totals)
     tokens_per_second: float = 0.0
+    token_unit: str = "tokens"
+    """The word for the run's counts of tokens, from its record."""
     train_loss: float | None = None
     validation_loss: float | None = None
+    not_finite: frozenset[str] = frozenset()
+    """The metrics whose newest value is NaN or infinite, such as `loss` or `validation_loss`. Such a loss is None
+    above, and the curve of such a metric ends with an outdated value.
+    """
     participation: float | None = None
     """Recent contributions per round. For a run that has ended, the mean."""
     goodput: float | None = None

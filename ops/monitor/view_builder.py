@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -70,6 +70,7 @@ class ViewBuilder:
         self._trend = LossTrend()
         self._site_curves = SiteCurves()
         self._history: History | None = None
+        self._not_finite: set[str] = set()
 
     def request(self) -> AskStatus:
         """Ask for what is new."""
@@ -86,8 +87,10 @@ class ViewBuilder:
 
     def add_telemetry(self, samples: Iterable[Sample], entries: Sequence[TimelineEntry]) -> None:
         for sample in samples:
-            add_sample(self._samples, sample.changed(metrics={}) if sample.is_undone else sample)
+            add_sample(self._samples, sample.changed(metrics={}, not_finite=()) if sample.is_undone else sample)
             self._history = None
+            if not sample.is_undone:
+                self._note_finite({**sample.metrics, **dict.fromkeys(sample.not_finite)})
         if entries:
             add_entries(self._entries, entries)
             known = {event.seq: event for event in self._events}
@@ -106,9 +109,17 @@ class ViewBuilder:
             if report.site:
                 self._site_curves.add(report, sites)
                 continue
-            for name, value in values_in(report).items():
+            self._note_finite(values := values_in(report))
+            for name, value in values.items():
                 if value is not None and (name in self._evaluations or len(self._evaluations) < METRICS_MAX):
                     self._evaluations.setdefault(name, ThinnedSeries()).add(Point(report.unix, report.tokens, value))
+
+    def _note_finite(self, newest: Mapping[str, float | None]) -> None:
+        for name, value in newest.items():
+            if value is not None:
+                self._not_finite.discard(name)
+            elif len(self._not_finite) < 2 * METRICS_MAX or name in (LOSS_METRIC, LOSS_NAME):  # clients choose names
+                self._not_finite.add(name)
 
     def build(self, status: Status, *, is_live: bool = True) -> RunView:
         """Build the view at the time of `status`, whose own reports, samples and events have been added."""
@@ -133,8 +144,10 @@ class ViewBuilder:
             num_parameters=status.num_parameters,
             totals=totals,
             tokens_per_second=sum(region.tokens_per_second for region in regions),
-            train_loss=_last(history.train_loss),
-            validation_loss=self.losses.last,
+            token_unit=status.token_unit,
+            train_loss=None if LOSS_METRIC in self._not_finite else _last(history.train_loss),
+            validation_loss=None if self.losses.is_not_finite else self.losses.last,
+            not_finite=frozenset(self._not_finite),
             participation=(is_active and _last(history.participation)) or totals.participation_mean or None,
             goodput=min(1.0, totals.tokens_merged / max(1, totals.tokens_produced)) if totals.merged else None,
             bytes_up_per_second=(is_active and _last(history.bytes_up_per_second)) or 0.0,
@@ -152,6 +165,7 @@ class ViewBuilder:
             workers=worker_shares(status),
         )
         self._trend.best_point = status.best.point_round if status.best else None
+        self._trend.token_unit = status.token_unit
         health = assess(view, status, trends, self._trend)
         advance = trends if status.rollback is None else self._trends_since(status.rollback)
         is_advancing = health.verdict in ("healthy", "warning")

@@ -6,13 +6,16 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from isles.ops.format import counted, percent
+from isles.ops.format import NOT_FINITE, counted, percent
 from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import RunView
 from isles.ops.tail.folding import WINDOW_SECONDS
 from isles.ops.tail.records import Item, Record
+from isles.proto.messages import LOSS_METRIC
+from isles.proto.observability.validation import LOSS_NAME
 
 CONNECT_SECONDS: Final = 10.0
+LOSSES: Final = {"training": LOSS_METRIC, "validation": LOSS_NAME}
 TIMELINE_ONLY: Final = (
     "learner.returned",
     "learner.silent",
@@ -57,6 +60,7 @@ def _progress(view: RunView) -> Record:
     parts = [
         f"{percent(view.progress)} done",
         *(f"{name} loss {value:.4g}" for name, value in losses.items() if value is not None),
+        *(f"{name} loss {NOT_FINITE}" for name, metric in LOSSES.items() if metric in view.not_finite),
         f"{counted(view.totals.rounds_committed, 'round')} so far",
     ]
     return Record(view.unix, "info", "progress", "", {"text": ", ".join(parts)})

@@ -9,7 +9,7 @@ from typing import Final
 from rich.console import RenderableType
 from rich.text import Text
 
-from isles.ops.format import amount, make_table, percent, printable
+from isles.ops.format import NOT_FINITE, amount, make_table, percent, printable
 from isles.ops.monitor.view import SiteMean, SiteView
 from isles.proto.messages import LOSS_METRIC
 from isles.proto.observability.validation import EXAMPLES_METRIC
@@ -20,7 +20,9 @@ METRICS_SHOWN: Final = 2
 HEADING_LENGTH_MAX: Final = 16
 
 
-def render_sites(sites: Sequence[SiteView], mean: SiteMean | None, *, is_live: bool) -> list[RenderableType]:
+def render_sites(
+    sites: Sequence[SiteView], mean: SiteMean | None, *, is_live: bool, unit: str = "tokens"
+) -> list[RenderableType]:
     """Draw the table and what must be said about its mean; nothing for a run without sites."""
     if not sites:
         return []
@@ -36,7 +38,7 @@ def render_sites(sites: Sequence[SiteView], mean: SiteMean | None, *, is_live: b
     if has_rows := bool(names) and any(site.validation.get(EXAMPLES_METRIC) for site in sites):
         table.add_column("on rows", justify="right", no_wrap=True)
     for site in sites:
-        validated = [*(_value(site.validation, name) for name in names), _validated_at(site)] if names else []
+        validated = [*(_value(site.validation, name) for name in names), _validated_at(site, unit)] if names else []
         if has_rows:
             validated.append(amount(rows) if (rows := site.validation.get(EXAMPLES_METRIC)) else "")
         table.add_row(*(Text(printable(cell)) for cell in (*_description(site, is_live=is_live), *validated)))
@@ -90,10 +92,10 @@ def _privacy_budget(site: SiteView) -> str:
     return f"{site.site} {state} privacy budget: epsilon {site.epsilon:g} at delta {site.delta:g}"
 
 
-def _validated_at(site: SiteView) -> str:
+def _validated_at(site: SiteView, unit: str) -> str:
     if site.validated_tokens is None:
         return "never"
-    return "final model" if site.is_final else f"{amount(site.validated_tokens)} tokens"
+    return "final model" if site.is_final else f"{amount(site.validated_tokens)} {unit}"
 
 
 def _value(metrics: Mapping[str, float | None], name: str) -> str:
@@ -101,4 +103,4 @@ def _value(metrics: Mapping[str, float | None], name: str) -> str:
 
 
 def _number(value: float | None) -> str:
-    return "not finite" if value is None else f"{value:#.4g}".removesuffix(".")
+    return NOT_FINITE if value is None else f"{value:#.4g}".removesuffix(".")

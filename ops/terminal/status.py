@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from isles.ops.format import (
+    NOT_FINITE,
     amount,
     brief,
     bytes_text,
@@ -31,7 +32,7 @@ from isles.ops.terminal.alerts import finding_label
 from isles.ops.terminal.sites import mean_text, render_sites
 from isles.proto.messages import LOSS_METRIC, RelayInfo, Status
 from isles.proto.observability.data_metrics import SOURCE_METRIC
-from isles.proto.observability.validation import NOT_FINITE_NAME, coverage_text, examples_of, values_in
+from isles.proto.observability.validation import LOSS_NAME, coverage_text, examples_of, values_in
 from isles.proto.rules.automatic import SCALE_METRIC
 from isles.proto.runtime.advice import advised
 
@@ -63,7 +64,7 @@ COLUMNS: Final[dict[str, Callable[[LearnerView], str]]] = {
     "s/step": lambda one: f"{one.step_seconds:.3g}",
     "shards": lambda one: str(one.num_shards),
     "last seen": lambda one: seconds_text(one.last_seen_seconds),
-    "loss": lambda one: "not finite" if LOSS_METRIC in one.not_finite else _known(one.loss, _number),
+    "loss": lambda one: NOT_FINITE if LOSS_METRIC in one.not_finite else _known(one.loss, _number),
     "lr": lambda one: _known(one.learning_rate, "{:.3g}".format),
     "blocked": lambda one: _known(one.blocked_fraction, percent),
     "merged": lambda one: _known(one.merged_share, percent),
@@ -94,25 +95,27 @@ def render(view: RunView) -> list[RenderableType]:
         return [_plain(view.health.summary)]
     parts: list[RenderableType] = [*_headline(view), _totals(view, status), *_metric_lines(view)]
     parts += [_finding(one, view) for one in view.health.findings]
-    parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and not status.has_ended)
+    unit = view.token_unit
+    parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and not status.has_ended, unit=unit)
     counters = ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen")
+    counters = counters if view.is_live else ("steps", "tokens", "s/step")
     learners, folded = _fold(view.learners)
-    parts.append(_learner_table(learners, NAME_COLUMNS, counters if view.is_live else ("steps", "tokens", "s/step")))
+    parts.append(_learner_table(learners, NAME_COLUMNS, counters, unit))
     if folded:
         parts.append(_not_shown(folded).append("; --json lists them"))
     if reporting := [learner for learner in learners if learner.device]:
         figures = ("loss", "lr", "merged", "waiting", "blocked", "contributed")
-        parts.append(_learner_table(reporting, ("worker", "device"), figures))
+        parts.append(_learner_table(reporting, ("worker", "device"), figures, unit))
     if located := [learner for learner in learners if learner.host]:  # at 80 columns, no other table has room
-        parts.append(_learner_table(located, ("worker", "host"), ()))
-    shares = describe_shares(view.workers, shown={one.learner for one in reporting})
+        parts.append(_learner_table(located, ("worker", "host"), (), unit))
+    shares = describe_shares(view.workers, shown={one.learner for one in reporting}, unit=unit)
     parts += [_plain(_part_text(part)) for part in shares]
     if relays := [relay for region in view.regions for relay in region.relays]:
         parts.append(_relay_table(relays, view.unix))
     parts.append(_fragment_table(status, view.unix))
-    for report in [one for one in status.reports if one.name != NOT_FINITE_NAME and not one.site][-METRICS_SHOWN:]:
+    for report in [one for one in status.reports if not one.site][-METRICS_SHOWN:]:
         age = f", {seconds_text(max(0.0, view.unix - report.unix))} ago" if view.is_live else ""
-        where = f"at {amount(report.tokens)} tokens, by {report.reporter}"
+        where = f"at {amount(report.tokens)} {unit}, by {report.reporter}"
         values = ", ".join(f"{name} {metric_text(value)}" for name, value in values_in(report).items())
         parts.append(_plain(f"{values}{coverage_text(examples_of(report))} {where}{age}"))
     if view.events:
@@ -135,7 +138,7 @@ def render_screen(view: RunView, console: Console) -> list[RenderableType]:
         num_shown = max(0, height - num_events - 1)
         bottom.insert(0, _not_shown([*learners[num_shown:], *folded]))
         learners = learners[:num_shown]
-    return [*top, _widest_table(learners, console), *_one_line(bottom)]
+    return [*top, _widest_table(learners, console, view.token_unit), *_one_line(bottom)]
 
 
 def _fold(learners: Sequence[LearnerView]) -> tuple[list[LearnerView], list[LearnerView]]:
@@ -156,7 +159,8 @@ def _not_shown(learners: Iterable[LearnerView]) -> Text:
 
 def _sites_on_screen(view: RunView, console: Console, lines_left: int) -> list[RenderableType]:
     """Return the table of sites if it leaves room for some learners, or else one line."""
-    parts = render_sites(view.sites, view.site_mean, is_live=view.is_live and view.health.verdict != "finished")
+    is_live = view.is_live and view.health.verdict != "finished"
+    parts = render_sites(view.sites, view.site_mean, is_live=is_live, unit=view.token_unit)
     if _height(parts, console) + 2 * TABLE_HEAD_LINES <= lines_left:
         return parts
     text = mean_text(view.site_mean)
@@ -167,18 +171,18 @@ def _height(parts: Iterable[RenderableType], console: Console) -> int:
     return sum(len(console.render_lines(part)) for part in parts)
 
 
-def _widest_table(learners: Sequence[LearnerView], console: Console) -> Table:
+def _widest_table(learners: Sequence[LearnerView], console: Console, unit: str) -> Table:
     for num_columns in range(len(SCREEN_COLUMNS), 0, -1):
-        table = _learner_table(learners, NAME_COLUMNS, SCREEN_COLUMNS[:num_columns])
+        table = _learner_table(learners, NAME_COLUMNS, SCREEN_COLUMNS[:num_columns], unit)
         if console.measure(table, options=console.options.update_width(2 * console.width)).maximum <= console.width:
             return table
-    return _learner_table(learners, NAME_COLUMNS, ())
+    return _learner_table(learners, NAME_COLUMNS, (), unit)
 
 
 def render_line(view: RunView) -> Text:
     """Summarise a view in one line, for files and pipes."""
-    parts = [_progress(view), f"{rate(view.tokens_per_second)} tokens/s"] if view.run else []
-    parts += [] if view.train_loss is None else [f"loss {_number(view.train_loss)}"]
+    parts = [_progress(view), f"{rate(view.tokens_per_second)} {view.token_unit}/s"] if view.run else []
+    parts += [f"loss {loss}"] if (loss := _current(view, LOSS_METRIC, view.train_loss)) else []
     parts += [] if view.sync is None else [f"H {view.sync.interval_steps}"]
     return _plain(f"{time.strftime('%X')} {view.health.verdict}: {view.health.summary} {', '.join(parts)}".strip())
 
@@ -190,7 +194,7 @@ def _headline(view: RunView) -> list[Text]:
         Text.assemble((f"run {printable(view.name)}", "bold"), _plain(f" at {view.place}{as_of}")),
         Text.assemble((verdict, f"bold {STYLES.get(verdict, '')}"), ": ", _plain(view.health.summary)),
         Text(
-            f"{_progress(view)}: {amount(totals.tokens_merged)} tokens merged in "
+            f"{_progress(view)}: {amount(totals.tokens_merged)} {view.token_unit} merged in "
             f"{counted(totals.rounds_committed, 'round')}, {amount(totals.tokens_produced)} learned"
         ),
     ]
@@ -212,7 +216,8 @@ def _totals(view: RunView, status: Status) -> Text:
     unused = f", {totals.unused} unused" if totals.unused else ""
     undone = ""
     if (rollback := status.rollback) is not None:
-        undone = f"rolled back to round {rollback.to_round}: {amount(rollback.tokens_undone)} merged tokens undone\n"
+        work = f"{amount(rollback.tokens_undone)} merged {view.token_unit}"
+        undone = f"rolled back to round {rollback.to_round}: {work} undone\n"
     return Text(
         f"{learners}, {amount(status.num_parameters)} parameters{uptime}\n"
         f"{_settings_line(status.settings_epoch)}{undone}"
@@ -231,30 +236,38 @@ def _metric_lines(view: RunView) -> list[Text]:
     history, lines = view.history, []
     if view.tokens_per_second:
         up, down = bytes_text(view.bytes_up_per_second), bytes_text(view.bytes_down_per_second)
-        lines.append(f"{rate(view.tokens_per_second)} tokens/s, {up}/s up, {down}/s down")
+        lines.append(f"{rate(view.tokens_per_second)} {view.token_unit}/s, {up}/s up, {down}/s down")
     if view.goodput is not None and view.participation is not None:
         merging = f"fraction {view.totals.fraction_mean:.2f}, staleness {view.totals.staleness_mean:.2f}"
         lines.append(f"goodput {percent(view.goodput)}, {view.participation:.1f} contributions per round, {merging}")
-    parts = (*describe_rounds(view.rounds), *describe_sync(view.sync))
+    parts = (*describe_rounds(view.rounds, view.token_unit), *describe_sync(view.sync))
     lines += map(_part_text, parts)
     if scales := history.metrics.get(SCALE_METRIC):
         lines.append(
             f"{'step scaling':<16}{scales[-1].value:.1f} times the learning rate (automatic, for several workers)"
         )
     for name, last, series in (
-        ("training loss", view.train_loss, history.train_loss),
-        ("validation loss", view.validation_loss, history.validation_loss),
+        ("training loss", _current(view, LOSS_METRIC, view.train_loss), history.train_loss),
+        ("validation loss", _current(view, LOSS_NAME, view.validation_loss), history.validation_loss),
     ):
-        if last is not None:
-            lines.append(f"{name:<16}{_number(last):<9}{sparkline([point.value for point in series], 40)}")
+        if last:
+            lines.append(f"{name:<16}{last:<8} {sparkline([point.value for point in series], 40)}")
     if view.sources:
         shares = (f"{one.name} {one.share:.1%}" + f" (pass {one.passes:,})" * (one.passes > 1) for one in view.sources)
         lines.append(f"{'data':<16}{', '.join(shares)}")
-    others = {name: series for name, series in history.metrics.items() if not SOURCE_METRIC.fullmatch(name)}
+    others = {
+        name: _number(one[-1].value) for name, one in history.metrics.items() if not SOURCE_METRIC.fullmatch(name)
+    }
     others.pop(SCALE_METRIC, None)
+    others |= dict.fromkeys(sorted(view.not_finite - {LOSS_METRIC, LOSS_NAME}), NOT_FINITE)
     if others:
-        lines.append(", ".join(f"{name} {_number(series[-1].value)}" for name, series in others.items()))
+        lines.append(", ".join(f"{name} {text}" for name, text in others.items()))
     return [_plain(line) for line in lines]
+
+
+def _current(view: RunView, name: str, last: float | None) -> str:
+    """Format a metric whose last finite value is `last`. Return an empty string if it has never been reported."""
+    return NOT_FINITE if name in view.not_finite else _known(last, _number)
 
 
 def _part_text(part: SyncPart) -> str:
@@ -271,8 +284,14 @@ def _event(event: TimelineEvent) -> Text:
     return Text.assemble((_clock_text(event.unix), "dim"), " ", _plain(event.text, event.level))
 
 
-def _learner_table(learners: Iterable[LearnerView], left: Sequence[str], right: Sequence[str]) -> Table:
-    table = make_table(left, right)
+def column_heading(name: str, unit: str) -> str:
+    """Return the heading of one of `COLUMNS` in a run that counts in `unit`."""
+    return name.replace("tokens", unit)
+
+
+def _learner_table(learners: Iterable[LearnerView], left: Sequence[str], right: Sequence[str], unit: str) -> Table:
+    right = [name for name in right if (name, unit) != ("tokens", "steps")]  # `steps` is a column already
+    table = make_table(left, [column_heading(name, unit) for name in right])
     for column in table.columns:
         column.no_wrap = column.header != "device"  # so that a GPU's long name cuts no figure
     for one in learners:
@@ -299,7 +318,7 @@ def _relay_table(relays: Sequence[RelayInfo], unix: float) -> Table:
 
 def _fragment_table(status: Status, unix: float) -> Table:
     holders = {lease.fragment: lease for lease in status.leases}
-    table = make_table(("fragment",), ("version", "tokens", "merged", "pending", "committed"))
+    table = make_table(("fragment",), ("version", status.token_unit, "merged", "pending", "committed"))
     table.add_column("outer", no_wrap=True)
     table.add_column("epoch", justify="right")
     for fragment in status.fragments:

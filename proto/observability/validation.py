@@ -91,6 +91,7 @@ class LossTrend:
     """The round of the last rollback point before the best loss, if the broker has named it."""
     is_of_script: bool = False
     """A script sets its own rate, and isles keeps no best model of it."""
+    token_unit: str = "tokens"
 
     def take(self, reports: Iterable[ReportInfo]) -> None:
         """Add reports in their order, ignoring other metrics, sites and undone results."""
@@ -123,7 +124,7 @@ class LossTrend:
             return None
         text = (
             f"The validation loss is {self.newest:.4g}, far above its best of {self.best:.4g} at "
-            f"{self.best_tokens:,.0f} tokens."
+            f"{self.best_tokens:,.0f} {self.token_unit}."
         )
         best = advised("export", "--best") + " gives the best one."
         if self.is_of_script:

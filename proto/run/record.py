@@ -509,6 +509,10 @@ Fingerprints = Annotated[dict[_FingerprintText, _FingerprintText], Field(max_len
 """Values by name that workers must share. Only names that both sides state are compared."""
 
 
+TokenUnit = Literal["tokens", "examples", "steps"]
+"""What a run's counts of tokens stand for. It only chooses the word that people read."""
+
+
 class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """Shared configuration of a run. Clients must match its digests to take part."""
 
@@ -557,6 +561,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """The lowerings of the budget, oldest first. A new one drops those that no longer shape the schedule."""
     frozen_sketches: Annotated[str, StringConstraints(max_length=MANIFEST_CHARACTERS_MAX)] = ""
     """Identifies the frozen tensors in any floating-point type. Without it, they must be bit-equal."""
+    token_unit: TokenUnit = "tokens"
+    """What the budget and all other counts of tokens stand for: `tokens`, `examples` or `steps`."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

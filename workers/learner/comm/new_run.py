@@ -10,7 +10,7 @@ from isles.proto.rules.automatic import AUTO, AUTOMATIC, without_fixed
 from isles.proto.rules.sizing import choose_num_fragments
 from isles.proto.run.features import ABSOLUTE_BUFFERS, AUTO_INTERVAL, PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
 from isles.proto.run.manifest import Manifest
-from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings, TokenUnit
 from isles.workers.learner.task_names import BUILT_IN_TASKS
 
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ class NewRun:
     stretch_tokens: int = 0
     fingerprints: dict[str, str] = field(default_factory=dict)
     frozen_sketches: str = ""
+    token_unit: TokenUnit = "tokens"
 
     def with_sketches(self, tensors: ModelTensors, manifest: Manifest) -> NewRun:
         """Admit the frozen weights in other types too. The built-in tasks load them in one type everywhere."""
@@ -82,6 +83,7 @@ class NewRun:
             labels="" if self.task in BUILT_IN_TASKS else self.labels,
             fingerprints=self.fingerprints,
             frozen_sketches=self.frozen_sketches,
+            token_unit=self.token_unit,
             has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
             features=used,
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))

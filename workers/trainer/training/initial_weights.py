@@ -32,6 +32,7 @@ from isles.workers.learner.tensors.inspection import ModelTensors, describe
 from isles.workers.learner.tensors.names import renamer
 from isles.workers.trainer.training.run_plan import plan_budget, plan_epochs, plan_sync, shared_tokens, site_tokens
 from isles.workers.trainer.training.run_task import make_task, own_task_settings, shared_task_settings, task_name
+from isles.workers.trainer.training.step_count import token_unit
 from isles.workers.trainer.training.tensor_files import TYPES
 
 WELCOME_SECONDS: Final = 30.0
@@ -74,6 +75,7 @@ def start_run(
         tokens_per_epoch=site_tokens(task),
         labels=stated_labels(model),
         stretch_tokens=shared_tokens(task),
+        token_unit=token_unit(task),
     )
     tensors, log = describe(model), make_logger("operator", "init")
     manifest, traffic = new_run.manifest(tensors), connection.client.traffic

@@ -6,7 +6,7 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.observability.logs import Logger
 from isles.proto.run.budget_cuts import budget_fraction
-from isles.proto.run.record import Budget, RunRecord
+from isles.proto.run.record import Budget, RunRecord, TokenUnit
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.sync.short_run import Batching, StepCount
 from isles.workers.trainer.optim.lr_schedule import warmup_end
@@ -21,7 +21,7 @@ def counts_in_epochs(config: Config) -> bool:
     return run.tokens is None and run.rounds is None and (run.epochs is not None or task_kind(config).needs_model)
 
 
-def token_unit(task: BaseTask) -> str:
+def token_unit(task: BaseTask) -> TokenUnit:
     """Return the word for what a task counts as tokens. A classifier counts each example as one."""
     return "examples" if task.counts_examples else "tokens"
 

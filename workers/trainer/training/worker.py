@@ -69,7 +69,7 @@ from isles.workers.trainer.training.run_task import (
 )
 from isles.workers.trainer.training.site_validation import SiteValidator
 from isles.workers.trainer.training.step import InnerStep
-from isles.workers.trainer.training.step_count import log_steps, plan_steps
+from isles.workers.trainer.training.step_count import log_steps, plan_steps, token_unit
 from isles.workers.trainer.training.threads import set_threads
 from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 
@@ -150,11 +150,11 @@ class _TaskLearner(Learner):
         options.hello = options.hello.changed(tokens_per_epoch=tokens_per_epoch)
         options.new_run = replace(options.new_run, tokens_per_epoch=tokens_per_epoch, epochs=epochs)
 
-    def declare_stretch(self, tokens: int) -> None:
-        """State the size of an epoch of shared data before the join, so that a new run validates at least so often."""
+    def declare_data(self, task: BaseTask) -> None:
+        """State before the join what a new run counts, and the size of an epoch, so that it validates in each."""
         options = self._options
         assert options.new_run is not None
-        options.new_run = replace(options.new_run, stretch_tokens=tokens)
+        options.new_run = replace(options.new_run, stretch_tokens=shared_tokens(task), token_unit=token_unit(task))
 
     def declare_store(self, store: str) -> None:
         """Name the store whose run record the task was built from, so that any other refuses the join."""
@@ -441,7 +441,7 @@ class _Worker:
         if task.private_data:
             learner.declare_epoch(site_tokens(task), plan_epochs(self.config, task))
         learner.declare_store(self.next_run.store)
-        learner.declare_stretch(shared_tokens(task))
+        learner.declare_data(task)
         learner.declare_steps(plan_steps(self.config, task, budget, self.ranks.size, record))
         return learner
 

@@ -66,6 +66,11 @@ def test_the_migration_is_logged_once_even_if_its_broker_dies_first(broker, sepa
     assert resume(broker) == [logged]
 
 
+def test_a_run_of_format_14_gets_no_warning_about_its_decay(broker):
+    store_old(broker.index, 14)
+    assert [(one.level, one.fields["is_decay_changed"]) for one in resume(broker)] == [("info", False)]
+
+
 def test_a_change_of_a_stopped_run_leaves_the_log_line_to_the_next_broker(broker):
     index = broker.index
     store_old(index)

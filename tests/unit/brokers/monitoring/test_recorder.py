@@ -9,10 +9,11 @@ from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.core.membership import ABSENT_MAX
 from isles.brokers.monitoring import activity, history, timeline
 from isles.brokers.monitoring.recorder import read_telemetry
+from isles.ops.dashboard import exporter
 from isles.ops.monitor.stored_run import view_of_index
 from isles.ops.monitor.sync_text import describe_shares
 from isles.ops.monitor.view_builder import ViewBuilder
-from isles.ops.terminal.status import render
+from isles.ops.terminal.status import render, render_line
 from isles.proto.messages import (
     AskStatus,
     Committed,
@@ -236,6 +237,27 @@ def test_each_fault_has_a_finding_with_a_remedy(run, broker, offered):
     view = run.go(5)
     assert findings(view)[:3] == ["critical", "learners.missing", "outer.missing"]
     assert all(one.remedy for one in view.health.findings)
+
+
+def test_a_loss_that_is_nan_on_all_workers_is_never_shown_as_its_last_finite_value(run, broker):
+    run.go(6)
+    run.losses = dict.fromkeys(run.losses)
+    live = run.go(4)
+    run.workers = []
+    run.go(30)
+    for view in (live, view_of_index(broker.index, "folder")):
+        assert (view.train_loss, view.not_finite, view.history.train_loss[-1].value) == (None, {"loss"}, 2)
+        assert any(str(line).startswith("training loss   not finite") for line in render(view))
+        assert render_line(view).plain.endswith("loss not finite")
+        assert b'isles_train_loss{run="trial"} NaN' in exporter.render(view)
+
+
+def test_a_loss_that_is_finite_again_is_shown(run):
+    run.losses = dict.fromkeys(run.losses)
+    assert run.go(4).not_finite == {"loss"}
+    run.losses["us-1"] = 3.0
+    view = run.go(4)
+    assert (view.train_loss, view.not_finite) == (3, set())
 
 
 def test_a_finished_run_reports_its_missing_outer_until_the_model_is_final(run, broker, offered):

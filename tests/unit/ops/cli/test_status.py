@@ -350,10 +350,18 @@ def test_a_scripts_validations_give_curves_and_a_remedy_that_suits_a_script(heal
     )
     view = view_of(healthy.changed(reports=reports))
     assert view.history.evaluations["validation_f1"][-1].value == 3
-    assert view.validation_loss == (last or 1.7)
+    assert view.validation_loss == last
     [finding] = view.health.findings
     assert "in your script" in finding.remedy
     assert "--best" not in finding.remedy
+
+
+@pytest.mark.parametrize("unit", ["examples", "steps"])
+def test_every_count_is_named_in_the_runs_unit(healthy, unit):
+    text = text_of(healthy.changed(token_unit=unit), 120)
+    assert f"{unit} merged in" in text
+    assert f"{unit}/s" in text
+    assert "tokens" not in text
 
 
 def test_with_the_key_of_a_container_a_change_needs_no_address_either(monkeypatch):

@@ -115,8 +115,20 @@ def text_of(renderable: object, width: int = 110) -> str:
     return console.file.getvalue()
 
 
+def test_a_loss_that_is_not_finite_replaces_the_last_finite_one(view: ProgressView) -> None:
+    view.run = replace(view.run, not_finite=frozenset({"loss"}))
+    view.curve.take([report(99, 1.0).changed(name="validation_not_finite")])
+    assert "training loss not finite, validation loss not finite" in progress_line(view, 50.0)
+    summary = summarise(
+        view.status, view.curve, ended="failed", text="", wall_seconds=1, restarts={}, **TRAINED
+    ).model_copy(update={"is_train_loss_not_finite": True, "num_parameters": 9})
+    for text in (text_of(render(view, 50.0)), text_of(render_summary(summary))):
+        assert "not finite" in line_of(text, "training loss")
+        assert "not finite" in line_of(text, "validation loss")
+
+
 def test_a_classifiers_progress_is_counted_in_examples(view: ProgressView) -> None:
-    view.token_unit = "examples"
+    view.run = replace(view.run, token_unit="examples")
     assert "250 k of 1.00 M examples" in progress_line(view, 50.0)
     assert "4,321 examples/s" in text_of(render(view, 50.0))
 

@@ -86,7 +86,7 @@ def test_only_an_adapter_gets_the_merge_command(tmp_path):
 def test_a_custom_task_gets_its_own_unit_and_hints(tmp_path, capsys, unit, can_sample):
     folder = RunFolder(tmp_path)
     folder.logs.mkdir()
-    event = {"timestamp": "2026-01-01T00:00:00Z", "event": "steps.planned", "unit": unit, "can_sample": can_sample}
+    event = {"timestamp": "2026-01-01T00:00:00Z", "event": "steps.planned", "can_sample": can_sample}
     folder.log("us-0").write_text(json.dumps(event) + "\n")
     summary = summarise(
         None,
@@ -99,7 +99,7 @@ def test_a_custom_task_gets_its_own_unit_and_hints(tmp_path, capsys, unit, can_s
         task="own:make",
         num_fragments=1,
     )
-    print_summary(folder, summary.model_copy(update={"num_parameters": 9}), Budget(tokens=9))
+    print_summary(folder, summary.model_copy(update={"num_parameters": 9, "token_unit": unit}), Budget(tokens=9))
     printed = capsys.readouterr().out
     assert f"  {unit} " in printed
     assert ("isles sample" in printed) == can_sample
