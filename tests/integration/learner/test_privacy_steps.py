@@ -12,7 +12,7 @@ from opacus.schedulers import ExponentialGradClip
 from opacus.utils.adaptive_clipping.adaptive_clipping_utils import PrivacyEngineAdaptiveClipping
 from opacus.utils.batch_memory_manager import wrap_data_loader
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 from isles import Budget, Learner, PrivacyBudget
 from isles.proto.errors import ConfigError, UsageError
@@ -415,3 +415,16 @@ def test_ghost_clipping_refuses_a_weight_that_is_used_outside_its_layer(make):
 def test_a_mode_that_cannot_be_checked_is_refused_by_name(make, arguments, name):
     with pytest.raises(ConfigError, match=name):
         make(**arguments)
+
+
+def test_oversampled_rows_are_refused():
+    rows, model, engine = TensorDataset(torch.randn(40, 4)), nn.Linear(4, 2), PrivacyEngine(accountant="rdp")
+    *_, loader = engine.make_private(
+        module=model,
+        optimizer=torch.optim.SGD(model.parameters(), lr=0.01),
+        data_loader=DataLoader(ConcatDataset([rows, Subset(rows, [0, 1, 2])]), batch_size=4),
+        noise_multiplier=NOISE,
+        max_grad_norm=1.0,
+    )
+    with pytest.raises(ConfigError, match="3 rows of the data set repeat"):
+        PrivacyBudget(engine, loader, epsilon=1.0, delta=DELTA)

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from isles.proto.errors import ConfigError, UsageError
+from isles.workers.learner.dataset_rows import count_repeats
 from isles.workers.learner.extras import require_extra
 from isles.workers.learner.privacy.accounting import epsilon_of
 from isles.workers.learner.privacy.batches import BatchStream
@@ -30,8 +31,8 @@ class PrivacyBudget:
     system, whatever the seeds. A site has one worker, with one process and one device.
 
     Take the batches from `batches`, and train on each as it is. `optimizer.step()` raises UsageError if the sizes show
-    otherwise, or if Opacus has not clipped every example. It cannot notice that you resample or balance classes
-    within a batch or in the data set, which makes epsilon too low.
+    otherwise, or if Opacus has not clipped every example. A `Subset`, `ConcatDataset` or `select` that repeats rows
+    is refused. Other resampling, within a batch or in the data set, goes unnoticed and makes epsilon too low.
 
     Example:
         Train until the budget is spent:
@@ -149,6 +150,11 @@ def _check_engine(engine: Any, loader: DataLoader[Any]) -> None:
         )
     if getattr(loader.collate_fn, "rand_on_empty", False):
         raise ConfigError("rand_on_empty=True trains on rows that the accountant does not know of. Leave it False.")
+    if num_repeats := count_repeats(loader.dataset):
+        raise ConfigError(
+            f"{num_repeats} rows of the data set repeat other rows, so their epsilon would be far above the reported "
+            "one. List each row once. For rare classes, give the loss fixed class weights."
+        )
 
 
 def _check_mode(model: nn.Module) -> None:
