@@ -22,6 +22,7 @@ mkdir -p "$folder" || exit
 MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 export MASTER_ADDR MASTER_PORT=${MASTER_PORT:-$((20000 + SLURM_JOB_ID % 10000))}
 export WORLD_SIZE=$SLURM_NTASKS LOCAL_WORLD_SIZE=$SLURM_NTASKS_PER_NODE
+export PYTHONHASHSEED=${PYTHONHASHSEED:-0} # so that a custom task orders its sets alike on all workers
 export ISLES_WORKER__BROKER_TIMEOUT_SECONDS=${ISLES_WORKER__BROKER_TIMEOUT_SECONDS:-1800}
 
 # A worker exits with 0 both when the run is finished and after SIGTERM, which a preemption may send to the ranks

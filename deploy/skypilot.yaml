@@ -36,6 +36,7 @@ run: |
   # After SIGTERM, torchrun allows 30 s by default to submit and save. A preemption allows less, whatever is set here:
   # Google shuts the machine down within 30 s, and the notices of AWS and Azure send no signal. Unsent steps may be lost.
   export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=115
+  export PYTHONHASHSEED=${PYTHONHASHSEED:-0} # so that a custom task orders its sets alike on all workers
   # torchrun would also restart ranks that exit with 12, so their shell records that code and hides it.
   rank='trap : TERM; "$@"; code=$?; ((code == 12)) || exit $code; touch ~/broker-lost'
   rm -f ~/broker-lost

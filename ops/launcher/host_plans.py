@@ -24,6 +24,7 @@ from isles.ops.launcher.next_run import read_salt
 from isles.ops.launcher.prepare import WORKER_SOURCES, own_sources
 from isles.ops.launcher.run_config import worker_flags
 from isles.ops.launcher.script import WorkerScript
+from isles.ops.processes.child_process import hash_seed_variable
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file, read_broker_key
@@ -113,7 +114,7 @@ class HostPlanner:
             is_script=self.script is not None,
             config="" if self.script else self._settings(host, root, ("run", "sync", "task", "worker", "log")),
             key=key,
-            variables=variables | self._forwarded,
+            variables=variables | self._forwarded | hash_seed_variable(),
             directory=_on_host(root, os.getcwd()),
             num_ranks=num_ranks,
             orphan_seconds=float(own_timeout or self.broker_timeout_seconds),

@@ -43,7 +43,7 @@ from isles.ops.monitor.health import automatic_cycle_seconds
 from isles.ops.monitor.view import Finding
 from isles.ops.processes.activities import FIRST, SCRIPT, activity_after
 from isles.ops.processes.child import describe_exit
-from isles.ops.processes.child_process import ChildProcess, ScriptProcess
+from isles.ops.processes.child_process import ChildProcess, ScriptProcess, hash_seed_variable
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.faults import FaultSource, NoFaults
 from isles.proto.errors import RestartError, UsageError
@@ -319,12 +319,13 @@ class Supervisor:
         script = processes.script if is_worker else None
         # A script is shown only its own GPUs. Other children see all of them, and take the one at this index.
         first_gpu = 0 if script else local_rank(child, processes.commands) * processes.num_ranks
+        shared = {**processes.environment, **({} if processes.commands[child][0] == "broker" else hash_seed_variable())}
 
         def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
             if script:
-                environment = {**processes.environment, **script.variables[child], **variables}
+                environment = {**shared, **script.variables[child], **variables}
                 return ScriptProcess(script.command, output=output, environment=environment)
-            environment = {**processes.environment, RANK_VARIABLE: str(first_gpu), **variables}
+            environment = {**shared, RANK_VARIABLE: str(first_gpu), **variables}
             return ChildProcess(processes.commands[child], output=output, environment=environment)
 
         if is_worker and processes.num_ranks > 1:

@@ -51,6 +51,15 @@ def child_environment(num_computing: int, base: Mapping[str, str] | None = None)
     return environment
 
 
+def hash_seed_variable() -> dict[str, str]:
+    """Return the variable with which the processes that run a user's code all iterate a set of strings in one order.
+
+    Brokers keep a random seed, which protects their tables from chosen keys.
+    """
+    given = os.environ.get("PYTHONHASHSEED", "")
+    return {"PYTHONHASHSEED": given if given.isdecimal() else "0"}
+
+
 def count_oom_kills() -> int:
     """Return how many processes Linux has killed for lack of memory since it started; 0 on other systems."""
     try:

@@ -23,7 +23,7 @@ from typing import Final
 from isles.ops.exit_codes import RESTARTS, WAIT_CODES
 from isles.ops.monitor.client import operator_hello
 from isles.ops.processes.child import Child, describe_exit
-from isles.ops.processes.child_process import GroupGuard, count_oom_kills
+from isles.ops.processes.child_process import GroupGuard, count_oom_kills, hash_seed_variable
 from isles.ops.processes.output import OutputRelay
 from isles.ops.processes.repeated_errors import RepeatedErrors
 from isles.proto.client.connection import Connection
@@ -262,11 +262,12 @@ class ProcessSupervisor:
         child.started_at, self._has_seen_work = time.monotonic(), False
         self._had_link, self._answered_at, self._first_broker = True, child.started_at, ""
         mark, self._started_work, self._ended_work = secrets.token_hex(8), self._work, ""
+        variables = {MARK_VARIABLE: mark} | ({HELD_VARIABLE: self._first_store} if self._holds else {})
         try:
             process = self._running = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
-                env=os.environ | {MARK_VARIABLE: mark} | ({HELD_VARIABLE: self._first_store} if self._holds else {}),
+                env=os.environ | hash_seed_variable() | variables,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,  # Ctrl-C reaches it once, through this process

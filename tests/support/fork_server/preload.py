@@ -87,6 +87,8 @@ class Libraries:
         """
         changed = {name for name, _ in (ONE_THREAD | environment).items() ^ self._environment.items()}
         changed -= {*APPLIED_LATER.split(), *HARMLESS.split(), *(MACHINE_TUNING - environment.keys())}
+        if environment.get("PYTHONHASHSEED") == "0":  # isles only wants one seed for all, which forked processes have
+            changed.discard("PYTHONHASHSEED")
         fixed = {name for name in changed if name in self._read or name.startswith(NATIVE_PREFIXES)}
         return fixed | (self._shadowed(folders) - {"isles"})
 

@@ -144,6 +144,12 @@ def test_each_local_source_of_a_mixture_is_copied(folder, tmp_path):
     assert sources == [f"/r/{remote_name(tmp_path / 'a.jsonl')}", "owner/name", f"/r/{remote_name(tmp_path / 'b')}"]
 
 
+@pytest.mark.parametrize(("given", "seed"), [("", "0"), ("random", "0"), ("7", "7")])
+def test_a_host_gets_the_hash_seed_of_the_local_workers(folder, monkeypatch, given, seed):
+    monkeypatch.setenv("PYTHONHASHSEED", given)
+    assert make_planner(folder).plan(HOST).make_job("/r", 0).variables["PYTHONHASHSEED"] == seed
+
+
 def test_streamed_data_is_not_copied_and_a_signature_is_only_in_the_environment(folder, tmp_path):
     touch("b/c.jsonl")
     sources = f"{tmp_path}/b\nhttps://host.invalid/a.jsonl?Signature=5ecre7"

@@ -59,6 +59,12 @@ def test_a_killed_process_restarts_and_a_stop_reaches_it(supervise, tmp_path):
     assert (tmp_path / "drained").exists()
 
 
+def test_a_process_gets_a_fixed_hash_seed(supervise, tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    assert supervise("echo $PYTHONHASHSEED > seed").wait(WAIT_SECONDS) == 0
+    assert (tmp_path / "seed").read_text().strip() == "0"
+
+
 def test_a_process_is_restarted_until_its_gpu_is_back(supervise, tmp_path):
     assert supervise("[ $(wc -l < starts) = 4 ] || exit 13").wait(WAIT_SECONDS) == 0
     assert [line["event"] for line in logged(tmp_path)] == ["child.died"] * 3
