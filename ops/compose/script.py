@@ -49,7 +49,7 @@ def await_run(note: Path, start: str, logger: Logger) -> bool:
 
 def execute(command: Sequence[str]) -> NoReturn:
     """Replace this process by the script, which sees only its own GPU. Raises ConfigError."""
-    variables = {variable_name("log.level"): "info", **os.environ}  # the supervisor reads the worker's ID in the log
+    variables = dict(os.environ)
     rank, gpus = int(variables.pop(RANK_VARIABLE)), visible_gpus()
     if gpus:
         variables[GPU_VARIABLE] = gpus[rank % len(gpus)]

@@ -10,7 +10,8 @@ from pathlib import Path
 from isles.ops.hosts.agent import Worker, attach
 from isles.ops.hosts.messages import Job
 from isles.ops.launcher.rank_group import RankProcesses
-from isles.ops.processes.child_process import ChildProcess, ScriptProcess, child_environment
+from isles.ops.processes.child_process import ChildProcess, child_environment
+from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.config.loader import variable_name
 from isles.proto.transport.address import Address
@@ -18,13 +19,15 @@ from isles.proto.transport.address import Address
 
 def start_worker(job: Job, folder: RunFolder, key: Path, broker: Address) -> Worker:
     own = {"worker.broker": broker, "worker.key": key, "worker.checkpoint_dir": folder.workers}
+    if job.is_script:
+        own["log.file"] = folder.log(job.name)
     shared = child_environment(job.num_ranks) | job.variables | {variable_name(k): str(v) for k, v in own.items()}
 
     def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
         environment, (program, *arguments) = {**shared, **variables}, job.command
         if job.is_script:
             program = sys.executable if re.fullmatch(r"python[\d.]*", Path(program).name) else program
-            return ScriptProcess([program, *arguments], output=output, environment=environment)
+            return WorkerScriptProcess([program, *arguments], output=output, environment=environment)
         files = ["--config", str(folder.config), "--log-file", str(folder.log(job.name))]
         return ChildProcess([*job.command, *files, "--exit-with-parent"], output=output, environment=environment)
 

@@ -216,7 +216,7 @@ class Launch:
         if not culprit:
             return end
         folder, output = self.folder, self.folder.last_output(culprit)
-        log = folder.log(culprit) if self._task else folder.errors(culprit)  # a script writes no structured log
+        log = folder.log(culprit) if self._task else folder.errors(culprit)  # a script prints its errors
         return replace(end, text=end.text + (f": {output}" if output else "") + f" (more in {log})")
 
     def _site_flags(self, site_of: Mapping[str, str]) -> list[str]:

@@ -137,6 +137,7 @@ def plan_script(
             "worker.id": worker,
             "worker.region": region,
             "worker.checkpoint_dir": folder.workers.resolve(),
+            "log.file": folder.log(worker).resolve(),
             "worker.follow_any_run": "true",  # for a script with a checkpoint folder of its own
         }
         variables[worker] = {

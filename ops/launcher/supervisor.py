@@ -43,7 +43,8 @@ from isles.ops.monitor.health import automatic_cycle_seconds
 from isles.ops.monitor.view import Finding
 from isles.ops.processes.activities import FIRST, SCRIPT, activity_after
 from isles.ops.processes.child import describe_exit
-from isles.ops.processes.child_process import ChildProcess, ScriptProcess, hash_seed_variable
+from isles.ops.processes.child_process import ChildProcess, hash_seed_variable
+from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.faults import FaultSource, NoFaults
 from isles.proto.errors import RestartError, UsageError
@@ -324,7 +325,7 @@ class Supervisor:
         def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
             if script:
                 environment = {**shared, **script.variables[child], **variables}
-                return ScriptProcess(script.command, output=output, environment=environment)
+                return WorkerScriptProcess(script.command, output=output, environment=environment)
             environment = {**shared, RANK_VARIABLE: str(first_gpu), **variables}
             return ChildProcess(processes.commands[child], output=output, environment=environment)
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from isles.proto.config.loader import VARIABLE_PREFIX
 from isles.proto.errors import ConfigError, OutOfMemoryError
@@ -102,14 +102,17 @@ class ChildProcess:
             self._process = subprocess.Popen(
                 self._command(arguments),
                 stdin=stdin,
-                stdout=file,
-                stderr=file,
+                stdout=self._stream(file),
+                stderr=subprocess.STDOUT,
                 env=dict(environment),
                 start_new_session=True,  # only the launcher receives Ctrl-C, so it controls the shutdown order
             )
 
     def _command(self, arguments: Sequence[str]) -> Sequence[str]:
         return isles_command(*arguments)
+
+    def _stream(self, file: IO[bytes]) -> int:
+        return file.fileno()
 
     @property
     def pid(self) -> int:
@@ -160,14 +163,17 @@ class ChildProcess:
 
 
 class GroupGuard:
-    """Ends a process group when this process dies, or at the end of a `with` block."""
+    """Ends a process group when this process dies, or at the end of a `with` block.
 
-    def __init__(self, group: int) -> None:
+    It keeps the pipe `held` open meanwhile, so that a last print of the group does not fail.
+    """
+
+    def __init__(self, group: int, held: int = subprocess.DEVNULL) -> None:
         self._group = group
         self._shell = subprocess.Popen(
             [*GUARD, str(group)],
             stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
+            stdout=held,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
@@ -201,13 +207,16 @@ class ScriptProcess(ChildProcess):
             ) from error
         super().close()  # a prompt for input fails instead of hanging
         try:
-            self._guard = GroupGuard(self.pid)
+            self._guard = self._new_guard()
         except OSError:
             self.wait(0)
             raise
 
     def _command(self, arguments: Sequence[str]) -> Sequence[str]:
         return arguments
+
+    def _new_guard(self) -> GroupGuard:
+        return GroupGuard(self.pid)
 
     def poll(self) -> int | None:
         if (code := super().poll()) is not None:

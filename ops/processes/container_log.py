@@ -11,7 +11,6 @@ import io
 import json
 import logging
 import os
-import re
 import stat
 import sys
 import threading
@@ -21,6 +20,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
+
+from isles.ops.processes.printed_lines import REDRAWN, TERMINAL_CODES
 
 SERVICES: Final = {
     "broker": "broker",
@@ -38,9 +39,6 @@ FIRST_PROCESS_STDERR = Path("/proc/1/fd/2")
 EVENT_BEGIN: Final = b'{"timestamp":'
 PENDING_BYTES_MAX: Final = 1 << 16
 """Longest unfinished line that is held back."""
-TERMINAL_CODES: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
-REDRAWN: Final = re.compile(rb"(?m)^.*\r(?=[^\r\n])")
-"""The earlier states of a line that a progress bar draws again."""
 
 Observer = Callable[[dict[str, Any]], None]
 
@@ -142,7 +140,7 @@ class _PrintedLines(io.RawIOBase):
         lines, _, self._pending = REDRAWN.sub(b"", self._pending + data).rpartition(b"\n")
         if len(self._pending) > PENDING_BYTES_MAX:
             lines, self._pending = lines + b"\n" + self._pending, b""
-        if text := TERMINAL_CODES.sub("", lines.decode(errors="replace")).strip("\n").rstrip():
+        if text := TERMINAL_CODES.sub(b"", lines).decode(errors="replace").strip("\n").rstrip():
             level = "warning" if text.startswith(("isles: ", "warning: ")) else "info"
             self._log.add(level, "output.printed", text=text)
         return len(data)

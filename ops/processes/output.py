@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import builtins
 import inspect
-import os
+import json
 import sys
 from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from isles.ops.monitor.logs import Line, parse
+from isles.ops.monitor.logs import LINE_BEGIN, Line, parse
 from isles.ops.processes.activities import START_EVENTS
+from isles.ops.processes.pipes import PipeReader
 from isles.proto import errors
 from isles.proto.observability.disclosure import DataUse
-from isles.proto.observability.forwarding import LogOutbox, Start, logged_text
+from isles.proto.observability.forwarding import CHARACTERS_KEPT, LogOutbox, Start, logged_text
 from isles.proto.observability.logs import Logger
-from isles.proto.observability.printed_errors import ERROR_PREFIX, find_error
+from isles.proto.observability.printed_errors import ERROR_PREFIX, find_error, find_traceback
 from isles.proto.run.ids import is_name
 
-READ_BYTES: Final = 1 << 16
-LINE_BYTES_MAX: Final = 1 << 20
-"""Output without a newline, such as a progress bar, is passed on once it is this long."""
 LINES_KEPT: Final = 1000
 LINE_CHARACTERS_KEPT: Final = 4096
 """The end of the output, which is searched for the error."""
@@ -38,17 +36,24 @@ WORKING_EVENTS: Final = frozenset({"learner.joined", "evaluator.ready", "outer.l
 class OutputRelay:
     """Reads one process's standard output and error from a pipe, without blocking.
 
-    Its warnings and errors also go to `outbox`. `mark` begins the lines in which it declares its data.
+    Its warnings and errors also go to `outbox`. `mark` begins the lines in which it declares its data. `events` is a
+    second pipe, into which a script's `Learner` logs, so that nothing that the script prints can mix with an event.
     """
 
-    def __init__(self, descriptor: int, logger: Logger, outbox: LogOutbox | None = None, mark: str = "") -> None:
+    def __init__(
+        self,
+        descriptor: int,
+        logger: Logger,
+        outbox: LogOutbox | None = None,
+        mark: str = "",
+        events: int | None = None,
+    ) -> None:
         self.start = Start(DataUse.UNKNOWN)
         self._outbox = outbox or LogOutbox()
         self._declarations = {f"{mark} {use.name}".encode(): use for use in DataUse if mark}
-        os.set_blocking(descriptor, False)
-        self._descriptor = descriptor
+        # The events come first, so that each declaration before one of them is known by the end of a poll.
+        self._pipes = [PipeReader(one) for one in (events, descriptor) if one is not None]
         self._logger = logger
-        self._pending = b""
         self._failure: Line = {}
         self._printed: deque[str] = deque(maxlen=LINES_KEPT)
         self.learner = ""
@@ -65,6 +70,11 @@ class OutputRelay:
         return logged_text(self._failure) or find_error(self._printed) or last
 
     @property
+    def traceback(self) -> str:
+        """The traceback of the error that the process printed, or an empty string."""
+        return find_traceback(self._printed)[-CHARACTERS_KEPT:]
+
+    @property
     def error(self) -> str:
         """The class of the first error that the process logged, or else of a built-in one that it printed."""
         printed = find_error(self._printed).partition(":")[0]
@@ -76,16 +86,9 @@ class OutputRelay:
 
     def poll(self, *, is_last: bool = False) -> None:
         """Pass on all complete lines, and with `is_last` also the rest."""
-        with suppress(BlockingIOError):
-            while data := os.read(self._descriptor, READ_BYTES):
-                *lines, self._pending = (self._pending + data).split(b"\n")
-                for line in lines:
-                    self._relay(line)
-                if len(self._pending) > LINE_BYTES_MAX:
-                    break
-        if is_last or len(self._pending) > LINE_BYTES_MAX:
-            pending, self._pending = self._pending, b""
-            self._relay(pending)
+        for pipe in self._pipes:
+            for line in pipe.read(is_last=is_last):
+                self._relay(line)
         self.start.has_ended = is_last
 
     def _relay(self, raw: bytes) -> None:
@@ -94,14 +97,22 @@ class OutputRelay:
                 self._outbox.declare(self.start, use)
                 return
         if (line := parse(raw)) is None:
-            printed = raw.decode(errors="replace").rstrip().rpartition("\r")[2]
-            if text := printed.lstrip():
-                self._printed.append(printed[:LINE_CHARACTERS_KEPT])
-                if text.removeprefix(ERROR_PREFIX) != self._failure.get("text"):
-                    self._logger.info("output.printed", text=text)
+            self._log_printed(raw)
             return
+        if not raw.startswith(b"{"):  # the event has interrupted a line, such as a progress bar
+            self._log_printed(raw.rpartition(LINE_BEGIN.encode())[0])
+        self._log_event(line)
+
+    def _log_printed(self, raw: bytes) -> None:
+        printed = raw.decode(errors="replace").rstrip()
+        if text := printed.lstrip():
+            self._printed.append(printed[:LINE_CHARACTERS_KEPT])
+            if text.removeprefix(ERROR_PREFIX) != self._failure.get("text"):
+                self._logger.info("output.printed", text=text)
+
+    def _log_event(self, line: Line) -> None:
         with suppress(OSError):
-            sys.stderr.buffer.write(raw + b"\n")
+            sys.stderr.buffer.write(json.dumps(line).encode() + b"\n")
             sys.stderr.buffer.flush()
         self._outbox.add_event(self.start, line)
         if line["event"] in FAILURE_EVENTS and not self._failure:

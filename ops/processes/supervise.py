@@ -13,7 +13,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -25,10 +25,12 @@ from isles.ops.monitor.client import operator_hello
 from isles.ops.processes.child import Child, describe_exit
 from isles.ops.processes.child_process import GroupGuard, count_oom_kills, hash_seed_variable
 from isles.ops.processes.output import OutputRelay
+from isles.ops.processes.pipes import named_pipe
 from isles.ops.processes.repeated_errors import RepeatedErrors
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered
 from isles.proto.client.route import Route
+from isles.proto.config.loader import variable_name
 from isles.proto.errors import (
     ConfigError,
     GpuUnavailableError,
@@ -187,8 +189,9 @@ class ProcessSupervisor:
     def _supervise(self) -> int:
         child = self._child
         while not self._must_end:
-            code, cause = self._run_once()
-            message, error = cause.text, cause.error
+            with named_pipe() if self._process.script_version else nullcontext((None, None)) as (log_file, events):
+                code, cause, traceback = self._run_once(log_file, events)
+            message, error, details = cause.text, cause.error, {"traceback": traceback} if traceback else {}
             if self._is_pausing:
                 return 0
             if self._holds and code in (0, RefusedError.exit_code):
@@ -211,13 +214,13 @@ class ProcessSupervisor:
                 )
             if child.failure:
                 text = f"{child.failure}: {message}" if message else child.failure
-                self._logger.error("child.abandoned", child=child.name, code=code, text=text)
+                self._logger.error("child.abandoned", child=child.name, code=code, text=text, **details)
                 self._update(code=code)
                 self._texts["text"] = replace(cause, heading=child.failure)
                 return code
             delay, text = round(child.restart_at - child.ended_at, 3), message or describe_exit(code)
-            self._logger.warning("child.died", child=child.name, code=code, restart_seconds=delay, text=text)
-            self._report_death(code, cause, may_pass=may_pass)
+            self._logger.warning("child.died", child=child.name, code=code, restart_seconds=delay, text=text, **details)
+            self._report_death(code, cause, traceback, may_pass=may_pass)
             num_restarts = self._report.num_restarts + (not self._needs_new_container(code))  # which counts by itself
             self._update(num_restarts=num_restarts, is_waiting=False)
             self._wait(lambda: self._must_end or time.monotonic() >= (child.restart_at or 0.0))
@@ -225,13 +228,12 @@ class ProcessSupervisor:
                 return code
         return 0
 
-    def _report_death(self, code: int, cause: LocalText, *, may_pass: bool) -> None:
+    def _report_death(self, code: int, cause: LocalText, traceback: str, *, may_pass: bool) -> None:
         death = replace(cause, heading=describe_exit(code))
         self._texts = {"obstacle": cause if cause.text else death} if may_pass else {}
         is_crash = not (may_pass or code == 0 or code in WAIT_CODES or RESTARTS.get(code) == "at once")
-        self._outbox.add(
-            LogLine(level="error" if is_crash else "warning", event="child.died", is_crash=is_crash), death
-        )
+        line = LogLine(level="error" if is_crash else "warning", event="child.died", is_crash=is_crash)
+        self._outbox.add(line.changed(traceback=traceback), death)
 
     def _needs_new_container(self, code: int) -> bool:
         return self._is_container and code == GpuUnavailableError.exit_code and not self.is_stopping
@@ -256,13 +258,18 @@ class ProcessSupervisor:
         if finished_file is not None and not self.is_stopping:
             finished_file.unlink(missing_ok=True)
 
-    def _run_once(self) -> tuple[int, LocalText]:
-        """Run the process to its end. Return its exit code and its error."""
+    def _run_once(self, log_file: Path | None, events: int | None) -> tuple[int, LocalText, str]:
+        """Run the process to its end. Return its exit code, its error and the traceback that it printed.
+
+        A script logs into the pipe `log_file`, whose reading end is `events`.
+        """
         child, command, oom_kills = self._child, self._process.command, count_oom_kills()
         child.started_at, self._has_seen_work = time.monotonic(), False
         self._had_link, self._answered_at, self._first_broker = True, child.started_at, ""
         mark, self._started_work, self._ended_work = secrets.token_hex(8), self._work, ""
         variables = {MARK_VARIABLE: mark} | ({HELD_VARIABLE: self._first_store} if self._holds else {})
+        if log_file is not None:
+            variables[variable_name("log.file")] = str(log_file)
         try:
             process = self._running = subprocess.Popen(
                 command,
@@ -275,10 +282,10 @@ class ProcessSupervisor:
         except OSError as error:
             raise ConfigError(f"Cannot run {command[0]!r}: {error.strerror}. Check its path.") from error
         assert process.stdout is not None
-        with process.stdout, GroupGuard(process.pid):
+        with process.stdout, GroupGuard(process.pid, held=process.stdout.fileno()):
             if self.is_stopping:  # the signal came while it started
                 process.terminate()
-            output = OutputRelay(process.stdout.fileno(), self._logger, self._outbox, mark)
+            output = OutputRelay(process.stdout.fileno(), self._logger, self._outbox, mark, events)
             code = None
             while code is None:
                 self._exchange()
@@ -294,8 +301,9 @@ class ProcessSupervisor:
         if code == -signal.SIGKILL and count_oom_kills() > oom_kills:
             text = OUTER_OOM_TEXT if self._process.role == "outer" else OOM_TEXT
             # A neighbour may have taken the memory, so it gets further tries.
-            return IslesError.exit_code, LocalText(output.start, text)
-        return output.exit_code(code), LocalText(output.start, output.message if code > 0 else "", output.error)
+            return IslesError.exit_code, LocalText(output.start, text), ""
+        message, traceback = (output.message, output.traceback) if code > 0 else ("", "")
+        return output.exit_code(code), LocalText(output.start, message, output.error), traceback
 
     def _pause_if_useless(self, process: subprocess.Popen[bytes]) -> None:
         """Stop a process whose work nothing would merge. A worker keeps that work in its checkpoint."""

@@ -16,6 +16,7 @@ RESTART_LINE: Final = "--- started again ---"
 """Separates an error from the output of the next process that writes to the same file."""
 TAIL_BYTES: Final = 1 << 16
 """Searched at the end of a file. Reports of leaks at the exit take a few kilobytes."""
+TRACEBACK_LINE: Final = "Traceback (most recent call last):"
 RANK_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?")
 """torch.distributed puts this before each line of a traceback."""
 TORCHRUN_ERROR: Final = "torch.distributed.elastic.multiprocessing.errors.ChildFailedError"
@@ -41,19 +42,33 @@ def find_error(lines: Iterable[str]) -> str:
     Tracebacks of exceptions that Python ignored, as it does at the exit, do not count. Those of other threads and of
     torchrun count only if there is no other.
     """
-    own = exception = secondary = previous = ""
-    is_in_traceback = is_in_thread = False
-    for line in (RANK_PREFIX.sub("", one) for one in lines):
-        if line.startswith(ERROR_PREFIX):
-            own = line.removeprefix(ERROR_PREFIX)
-        elif line.startswith("Traceback (most recent call last)"):
-            is_in_traceback = not previous.startswith("Exception ignored")
-            is_in_thread = previous.startswith("Exception in thread")
-        elif is_in_traceback and line[:1].strip():
-            is_in_traceback = False
+    lines = [RANK_PREFIX.sub("", line) for line in lines]
+    own = [line.removeprefix(ERROR_PREFIX) for line in lines if line.startswith(ERROR_PREFIX)]
+    return (own or _last_traceback(lines) or [""])[-1].strip()
+
+
+def find_traceback(lines: Iterable[str]) -> str:
+    """Return the traceback that `find_error` would choose, or an empty string."""
+    return "\n".join(_last_traceback(RANK_PREFIX.sub("", line) for line in lines))
+
+
+def _last_traceback(lines: Iterable[str]) -> list[str]:
+    """Return its lines, of which the last names the exception."""
+    found: list[str] = []
+    secondary: list[str] = []
+    present: list[str] = []
+    previous, is_in_thread = "", False
+    for line in lines:
+        if line.rstrip().endswith(TRACEBACK_LINE):  # a progress bar may precede it
+            present = [] if "Exception ignored" in previous else [TRACEBACK_LINE]
+            is_in_thread = "Exception in thread" in previous
+        elif present and not line[:1].strip():
+            present.append(line)
+        elif present:
             if is_in_thread or line.startswith(TORCHRUN_ERROR):
-                secondary = line
+                secondary = [*present, line]
             else:
-                exception = line
+                found = [*present, line]
+            present = []
         previous = line
-    return (own or exception or secondary).strip()
+    return found or secondary

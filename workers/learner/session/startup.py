@@ -92,9 +92,13 @@ def lock_identity(options: Options, should_stop: Callable[[], bool]) -> Identity
     )
 
 
-def _default_log(name: str) -> Logger:
-    level = os.environ.get(variable_name("log.level"), "")
-    return make_logger("worker", name or "worker", level=level if level in ("debug", "info", "error") else "warning")
+def _default_log(name: str, level: str = "") -> Logger:
+    """Log to the file that the environment names, or else to standard error, where only warnings are worth a line."""
+    file = os.environ.get(variable_name("log.file"))
+    level = level or os.environ.get(variable_name("log.level"), "")
+    if level not in ("debug", "info", "warning", "error"):
+        level = "info" if file else "warning"
+    return make_logger("worker", name or "worker", file=Path(file) if file else None, level=level)
 
 
 class Startup:
@@ -125,7 +129,7 @@ class Startup:
         """The learner's logger."""
         identify(self.log, region=self._hello.region)
         HOP_FAILURES.log_with(self.log.warning)
-        self.progress_log = options.log or make_logger("worker", self._name)
+        self.progress_log = options.log or _default_log(self._name, "info")
         if options.privacy is not None:
             self._open_ledger(options.privacy, identity)
         self._connection: Connection
