@@ -71,6 +71,7 @@ nav:
       - reference/tensors.md
       - reference/gpus.md
       - reference/ranks.md
+      - reference/signals.md
       - reference/machines.md
       - reference/operations.md
       - reference/storage.md

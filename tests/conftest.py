@@ -7,6 +7,7 @@ import json
 import os
 import secrets
 import signal
+import sys
 
 import pytest
 from hypothesis import settings
@@ -83,6 +84,14 @@ def state_home(_shared_state_home):
     os.environ["XDG_STATE_HOME"] = str(folder := _shared_state_home / secrets.token_hex(8))
     yield folder
     os.environ["XDG_STATE_HOME"] = str(_shared_state_home)
+
+
+@pytest.fixture(autouse=True)
+def _outlive_sigterm(leak_watch):  # noqa: F811 - the timers must end before the check for leaks
+    """Cancel the deadline of a test that has sent SIGTERM to a learner in this process, which would end pytest."""
+    yield
+    if module := sys.modules.get("isles.workers.learner.loop.deadline"):
+        module.DEADLINE.cancel()
 
 
 @pytest.fixture

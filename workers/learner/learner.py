@@ -49,7 +49,8 @@ from isles.workers.learner.loader_signals import protect_loader_workers
 from isles.workers.learner.loop.generators import ScriptGenerators
 from isles.workers.learner.loop.loader_hooks import LoaderHooks
 from isles.workers.learner.loop.own_schedule import OwnSchedule
-from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
+from isles.workers.learner.loop.signals import DeferredSignals, close_gate, is_stop_due, stop_after_error, stop_loops
+from isles.workers.learner.loop.step_gate import StepGate
 from isles.workers.learner.optimizers.inner import as_optimizers
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
 from isles.workers.learner.privacy.budget import PrivacyBudget
@@ -94,7 +95,8 @@ class Learner:
     equal on all workers, such as a validation split, before that. A worker whose batches still equal another's stops.
 
     Unless the script handles SIGTERM or SIGINT itself, the next `step` submits the remaining work, writes a checkpoint,
-    and exits with 143 or 130.
+    and exits with 143 or 130. That stops every learner of the process, on any thread. If no step ends within 45 s of
+    SIGTERM, the last one is saved if it is still intact, and the process exits. A second signal acts at once.
 
     In a new run, a low learning rate of Adam is multiplied by the effective number of workers inside
     `optimizer.step()`, so that they move the weights as far as one would on the same data.
@@ -286,7 +288,7 @@ class Learner:
         """Replaced by a `RankSession` around `_local` if the model turns out to have other ranks."""
         self._scaler = StepScaler(self._options.optimizers)
         self._loader_hooks = LoaderHooks(model)
-        self._is_validating = self._watches_signals = False
+        self._gate = StepGate(model, self._options.optimizers)
         protect_loader_workers(self)
 
     # ---------------------------------------------------------------------------------------------- joining and leaving
@@ -325,6 +327,7 @@ class Learner:
             self._choose_session()
             self._session.start(self._wanted_budget)
             self._start_hooks()
+            self._gate.open(self._session.label, self._leave_and_close, has_ranks=self._session is not self._local)
             if self._is_own_loop:
                 self._start_own_loop()
         except BaseException:
@@ -380,15 +383,10 @@ class Learner:
 
     def close(self) -> None:
         """Stop the background threads without submitting work. Idempotent; call `drain` first to keep the work."""
-        self._stop_hooks()
-        self._watches_signals = False
+        if self._signals.is_deferring and self._signals.received:
+            stop_after_error(self._signals.received, self._close)
         self._signals.restore()
-        self._session.close()
-        if not self._session.is_started:  # another `start` connects the ranks again
-            self._session = self._local
-        if number := self._signals.received:
-            self._signals.received = 0
-            raise signal_exit(number)
+        self._close()
 
     # --------------------------------------------------------------------------------------------------------- training
 
@@ -443,10 +441,12 @@ class Learner:
                 self._session.poll()
                 self._exit_if_signalled()
                 return
-        self._local.note_scaling(self._scaler)
-        reading = self._local.metrics.add(metrics, self._options.clock.now())
-        self._session.step(lambda: self._local.report_step(tokens, cursor, reading))
-        self._await_peers()
+        with self._gate:
+            self._local.note_scaling(self._scaler)
+            reading = self._local.metrics.add(metrics, self._options.clock.now())
+            self._session.step(lambda: self._local.report_step(tokens, cursor, reading))
+            self._gate.end_step()
+            self._await_peers()
         self._follow_run()
         if self._session.view.stays_not_finite:
             self.drain()
@@ -472,7 +472,8 @@ class Learner:
             Whether none of this worker's work is left unmerged.
         """
         self._check_not_validating()
-        is_merged = self._session.flush(timeout_seconds)
+        with self._gate:
+            is_merged = self._session.flush(timeout_seconds)
         self._follow_run()
         return is_merged
 
@@ -501,14 +502,16 @@ class Learner:
         """
         self._check_not_validating()
         metrics: dict[str, SupportsFloat | None] = {}
-        self._is_validating = True
         try:
-            self._session.begin_validation()
+            with self._gate:
+                self._gate.is_validating = True
+                self._session.begin_validation()
             yield metrics
             reading = read_metrics(metrics)
         finally:
-            self._session.end_validation()
-            self._is_validating = False
+            with self._gate:
+                self._session.end_validation()
+                self._gate.is_validating = False
         self._session.report_validation(reading)
 
     def request_shards(
@@ -808,7 +811,6 @@ class Learner:
             self._reseed()
         self._schedule.start(self)
         self._signals.install()
-        self._watches_signals = True
 
     def _reseed(self) -> None:
         """Give this learner its own numbers. The rounds make them new after a restart without a checkpoint."""
@@ -829,19 +831,38 @@ class Learner:
 
     def _exit_if_signalled(self) -> None:
         """Leave and raise SystemExit if any rank has deferred a signal, before the script saves an unfinished model."""
-        if not self._watches_signals:
-            return
-        if number := self._session.shared_signal(self._signals.received):
-            self._signals.received = number
+        signals, session = self._signals, self._session
+        if signals.is_deferring:
+            is_due = signals.received and (session.has_left or is_stop_due(self._gate))
+            number = session.shared_signal(signals.received if is_due else 0)
+            if not number and session.has_left:
+                signals.restore()
+                number = signals.received
+            if number:
+                stop_loops(number, self._gate, self._close)
+        if session.has_left:
+            close_gate(self._gate)
+
+    def _leave_and_close(self, timeout_seconds: float | None) -> None:
+        """Submit, save and close, for a signal. The caller may be another learner's step, or the deadline's thread."""
+        try:
             self._stop_hooks()
-            self._session.drain(None)
-        if self._session.has_left:
-            self._watches_signals = False
-            self._signals.restore()
-            if self._signals.received:
-                self.close()
+            self._session.end_validation()
+            self._session.drain(timeout_seconds)
+        finally:
+            self._close()
+
+    def _close(self) -> None:
+        self._stop_hooks()
+        try:
+            self._session.close()
+        finally:
+            close_gate(self._gate)
+        if not self._session.is_started:  # another `start` connects the ranks again
+            self._session = self._local
 
     def _stop_hooks(self) -> None:
+        self._gate.begin_leaving()
         self._schedule.close()
         self._loader_hooks.close()
         self._local.decay.close()
@@ -852,7 +873,7 @@ class Learner:
             raise UsageError(f"Worker {self._session.label} was already started. {remedy}")
 
     def _check_not_validating(self) -> None:
-        if self._is_validating:
+        if self._gate.is_validating:
             raise UsageError(
                 f"The model of worker {self._session.label} holds the global parameters for a validation. Leave the "
                 "`with learner.validation()` block first."

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
+from isles.proto.errors import ConfigError
 from isles.workers.learner.loop.signals import DEFAULT_HANDLERS
 
 pytestmark = pytest.mark.long
@@ -83,3 +84,58 @@ def test_a_learner_that_another_thread_has_closed_holds_no_signal_back(cluster):
         with pytest.raises(KeyboardInterrupt):
             send(signal.SIGINT)
     assert handlers() == DEFAULT_HANDLERS
+
+
+def saved_steps(cluster, folder, name):
+    with cluster.make(name, checkpoint_dir=folder / name) as again:
+        return again.learner.num_steps
+
+
+@pytest.mark.parametrize("is_interleaved", [False, True])
+def test_every_learner_of_a_thread_is_saved_between_its_steps(make_cluster, tmp_path, is_interleaved):
+    clusters = {"a": make_cluster(), "b": make_cluster()}
+    first, second = (one.make(name, checkpoint_dir=tmp_path / name) for name, one in clusters.items())
+
+    def train():
+        with first, second:
+            first.train(2)
+            second.train(2)
+            send(signal.SIGTERM)
+            if is_interleaved:  # the first learner must not cut the second's step in two
+                second.optimizer.step()
+            first.train()
+            second.learner.step(tokens=10)
+
+    with pytest.raises(SystemExit, match="143"):
+        train()
+    assert handlers() == DEFAULT_HANDLERS
+    assert [saved_steps(one, tmp_path, name) for name, one in clusters.items()] == [3, 2 + is_interleaved]
+
+
+def test_a_checkpoint_that_cannot_be_stored_is_reported_with_its_exit_code(make_cluster, tmp_path, capsys):
+    with make_cluster().make(checkpoint_dir=tmp_path / "own") as toy:
+        toy.train()
+        toy.optimizer.state[toy.model[0].bias]["lock"] = object()
+        send(signal.SIGTERM)
+        with pytest.raises(SystemExit) as raised:
+            toy.train()
+    assert raised.value.code == ConfigError.exit_code
+    assert "ConfigError" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_an_error_of_the_script_is_printed_and_only_a_whole_step_is_saved(make_cluster, tmp_path, capsys, is_in_step):
+    cluster = make_cluster()
+
+    def train():
+        with cluster.make("a", checkpoint_dir=tmp_path / "a", checkpoint_seconds=600) as toy:
+            toy.train(2)
+            send(signal.SIGTERM)
+            if is_in_step:
+                toy.optimizer.step()
+            raise RuntimeError("the pool is broken")
+
+    with pytest.raises(SystemExit, match="143"):
+        train()
+    assert "RuntimeError: the pool is broken" in capsys.readouterr().err
+    assert (tmp_path / "a/checkpoint.json").exists() != is_in_step

@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from typing import Final
+
+SIGNALS_MAX: Final = 4096
+"""Signals read at once, a byte each: more than a socket's buffer holds of such writes."""
 
 
 @contextmanager
 def watch_signals() -> Iterator[Callable[[], bool]]:
-    """Yield a function that tells whether one has arrived. It sees none outside the main thread, or under asyncio."""
+    """Yield a function that tells whether one has arrived. It sees none outside the main thread."""
     reader, writer = socket.socketpair()
 
     def has_arrived() -> bool:
         with suppress(BlockingIOError):
-            return reader.recv(1)[0] != signal.SIGCHLD  # which a DataLoader handles
+            numbers = reader.recv(SIGNALS_MAX)
+            if previous != -1:  # an event loop, or the listener for SIGTERM, would lose its signals
+                with suppress(OSError):
+                    os.write(previous, numbers)
+            return any(number != signal.SIGCHLD for number in numbers)  # which a DataLoader handles
         return False
 
     with reader, writer:
@@ -25,9 +34,8 @@ def watch_signals() -> Iterator[Callable[[], bool]]:
         is_main = threading.current_thread() is threading.main_thread()
         previous = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False) if is_main else -1
         try:
-            if previous != -1:  # an event loop would lose its signals
-                signal.set_wakeup_fd(previous)
             yield has_arrived
         finally:
             if is_main:
-                signal.set_wakeup_fd(previous)
+                signal.set_wakeup_fd(previous, warn_on_full_buffer=False)
+                has_arrived()
