@@ -7,6 +7,7 @@
     |   |   `-- GpuUnavailableError
     |   |-- ManifestError
     |   |-- SameBatchesError
+    |   |-- ScriptError
     |   `-- StoreLockedError
     |-- RemoteDataError             invalid data from a peer
     |   |-- MessageError
@@ -77,6 +78,10 @@ class ManifestError(UsageError):
 
 class SameBatchesError(UsageError):
     """A worker trains on the same batches as another."""
+
+
+class ScriptError(UsageError):
+    """A script does something that would spoil the run's result. It fails the run, even after the budget."""
 
 
 class StoreLockedError(UsageError):

@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from isles.ops.exit_codes import HOPELESS_CODES, WAIT_CODES
 from isles.ops.processes.repeated_errors import REPEATS_MAX, RepeatedErrors
-from isles.proto.errors import ManifestError, ManifestMismatchError, OutOfMemoryError, SameBatchesError
+from isles.proto.errors import ManifestError, ManifestMismatchError, OutOfMemoryError, SameBatchesError, ScriptError
 
 HEALTHY_SECONDS: Final = 10.0
 """Uptime after which a child restarts without delay."""
@@ -27,6 +27,11 @@ REFUSAL_MEMORY_SECONDS: Final = 60.0
 
 COPY_ERRORS: Final = (ManifestMismatchError.__name__, SameBatchesError.__name__)
 """Errors of a script whose copies cannot share a run, as after a split without a seed."""
+REFUSED_FOR: Final = {
+    ManifestError.__name__: "has a model that the run cannot follow",
+    ScriptError.__name__: "has a script that the run cannot follow",
+}
+"""The errors with which a learner's checks refuse a script."""
 
 Role = Literal["broker", "relay", "outer", "evaluator", "worker"]
 HostState = Literal["added", "preparing", "connected", "unreachable", "unusable", "removed"]
@@ -102,12 +107,9 @@ class Child:
         is_counted = (self.role in DISPENSABLE or self.is_progress_known) and not may_pass
         had_link |= self.host == "connected" and not self.was_cut_off
         num_repeats = self.errors.add(code, message, had_link=had_link) if is_counted else 0
-        error = message.partition(":")[0].rpartition(".")[2]  # the class, in the last line of a traceback
-        is_bad_copy = error in COPY_ERRORS and self.rounds_at_start <= 0  # a latecomer must not end a healthy run
-        self.has_script_error = is_bad_copy or error == ManifestError.__name__
-        if self.has_script_error:
-            reason = "cannot share the run" if is_bad_copy else "has a model that the run cannot follow"
-        elif code == OutOfMemoryError.exit_code:
+        if self.fail_if_refused(message):
+            return
+        if code == OutOfMemoryError.exit_code:
             reason = "ran out of memory"
         elif self.num_refusals >= refusals_max:
             reason = f"cannot run (exit code {code}{f', {refusals_max} times' if refusals_max > 1 else ''})"
@@ -119,6 +121,14 @@ class Child:
             self.restart_at = now + BACKOFF_SECONDS[min(self.num_crashes, len(BACKOFF_SECONDS)) - 1]
             return
         self.failure = f"{self.name} {reason}"
+
+    def fail_if_refused(self, message: str) -> bool:
+        """Give the child up if its last message is a refusal of its script, and return whether it is."""
+        error = message.partition(":")[0].rpartition(".")[2]  # the class, in the last line of a traceback
+        is_bad_copy = error in COPY_ERRORS and self.rounds_at_start <= 0  # a latecomer must not end a healthy run
+        if reason := "cannot share the run" if is_bad_copy else REFUSED_FOR.get(error):
+            self.has_script_error, self.failure = True, f"{self.name} {reason}"
+        return bool(reason)
 
     def _count_death(self, code: int, *, may_pass: bool) -> None:
         lifetime = self.ended_at - self.started_at

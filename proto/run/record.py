@@ -563,6 +563,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """Identifies the frozen tensors in any floating-point type. Without it, they must be bit-equal."""
     token_unit: TokenUnit = "tokens"
     """What the budget and all other counts of tokens stand for: `tokens`, `examples` or `steps`."""
+    has_strict_checks: bool = False
+    """Whether the refusals that release 0.14 added apply. An earlier run must resume without them."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

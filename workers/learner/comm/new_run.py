@@ -85,5 +85,6 @@ class NewRun:
             frozen_sketches=self.frozen_sketches,
             token_unit=self.token_unit,
             has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
+            has_strict_checks=True,
             features=used,
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))
