@@ -36,6 +36,7 @@ from isles.proto.run.sites import InferredSize
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
+from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.environment import (
     FROM_ENV,
     FromEnv,
@@ -246,10 +247,12 @@ class Learner:
         if guard is not None:
             optimizer, private_data = guard.inner_optimizer, True
             num_examples, batch_size = num_examples or guard.num_examples, batch_size or guard.batch_size
+        self._checks = Checks(model, as_optimizers(optimizer), patterns)
         self._options = Options(
             model=model,
             optimizers=as_optimizers(optimizer),
             local_tensors=patterns,
+            checks=self._checks,
             process_group=process_group,
             copier=resolve_copier(device_copies),
             route=route,
@@ -419,7 +422,7 @@ class Learner:
         Raises:
             FencedError: If a newer process has the same worker ID.
             RefusedError: If the broker refuses this worker permanently.
-            ManifestError: If the model's structure or frozen values have changed.
+            ManifestError: If the model's structure has changed, or a part of its state that is not synchronised.
             UnreachableError: If a background thread hangs, or a version that is due does not arrive.
             BrokerLostError: If the broker has not answered for `broker_timeout_seconds`. The worker has then written
                 its checkpoint and left the run.
@@ -547,6 +550,7 @@ class Learner:
             UnreachableError: If the copy does not finish in time.
         """
         self._session.wait_for_snapshot()
+        self._checks.before_swap()
 
     def poll(self) -> None:
         """Refresh the properties on all ranks, without a step and without touching the parameters.
@@ -747,7 +751,7 @@ class Learner:
         Advanced:
             The built-in trainer and `LeasedSampler` call it, so that the summary can count the missed examples.
         """
-        if self._local.is_started and not self._running.faults.non_finite.is_failing:
+        if self._local.is_started and not self._running.executor.non_finite.is_failing:
             own_progress = self._running.own_progress
             own_progress.examples_repeated += num_examples
             own_progress.tokens_repeated += tokens
@@ -796,10 +800,13 @@ class Learner:
             self._session = RankSession(self._options, self._local, topology)
 
     def _start_hooks(self) -> None:
-        """Watch the weight decay and scale the rate, if the run has these features. All ranks see the same record."""
+        """Start the checks and, if the run has these features, the decay's watch and step scaling. On all ranks."""
         record = self._session.record
+        self._checks.start(
+            self._session.tensors, record, self._session.wait_for_snapshot, is_private=not self._has_shared_data
+        )
         if AUTO_OUTER_STEP in record.features:
-            self._local.decay.start(Manifest.from_text(record.manifest), self._session.parameters)
+            self._local.decay.start(Manifest.from_text(record.manifest), self._session.tensors.parameters)
         if STEP_SCALING in record.features:
             unscaled = find_local_tensors(self._options.model, self._options.local_tensors)
             limit = rate_limit(Manifest.from_text(record.manifest))
@@ -863,6 +870,7 @@ class Learner:
 
     def _stop_hooks(self) -> None:
         self._gate.begin_leaving()
+        self._checks.close()
         self._schedule.close()
         self._loader_hooks.close()
         self._local.decay.close()

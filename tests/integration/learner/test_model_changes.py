@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.errors import ManifestError, UsageError
-from isles.workers.learner.checks import frozen_watch, model_watch
+from isles.proto.errors import ManifestError, ScriptError, UsageError
+from isles.workers.learner.checks import audit
 from isles.workers.learner.tensors import flat, inspection
 
 
@@ -113,7 +113,7 @@ def test_copies_of_the_model_are_independent_and_no_hook_outlives_the_learner(to
 
 def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_thread(request, monkeypatch):
     assert not inspection.allows_threads(torch.device("mps"))
-    for module in (flat, inspection, frozen_watch):
+    for module in (flat, inspection, audit):
         monkeypatch.setattr(module, "allows_threads", lambda _: False)
     readers = set()
 
@@ -153,21 +153,21 @@ def test_a_change_through_data_is_refused_unless_it_is_a_rounding_error(toy, fac
 def test_an_adapter_may_be_merged_and_taken_out_thousands_of_times(dtype):
     torch.manual_seed(0)
     model = nn.Linear(64, 64).to(dtype).requires_grad_(False)
-    watch, weight = frozen_watch.FrozenWatch(inspection.describe(model), []), model.weight.data
+    watch, weight = audit.StateAudit(inspection.describe(model), []), model.weight.data
     for _ in range(3000):
         change = torch.randn(64, 64) * 0.1
         weight.add_(change).sub_(change.to(dtype))  # as peft does
-    watch.compare_samples(is_full=True)
+    watch.compare_samples()
     weight.neg_()
     with pytest.raises(ManifestError, match="'weight' is frozen and was changed"):
-        watch.compare_samples(is_full=True)
+        watch.compare_samples()
 
 
 def test_a_change_through_data_is_found_later_in_the_run(toy):
     toy.train(4)
     toy.model[0].bias.data.add_(1)
     with pytest.raises(ManifestError, match="frozen and was changed"):
-        toy.train(model_watch.PERIOD_STEPS)
+        toy.train(audit.PERIOD_STEPS)
 
 
 def test_rounding_errors_pass_if_the_optimizer_starts_with_state_for_frozen_parameters(cluster):
@@ -190,47 +190,112 @@ def test_a_buffer_that_is_too_large_to_send_may_not_change(cluster):
     model.register_buffer("codes", torch.zeros(inspection.COPIED_WORDS_MIN + 1, dtype=torch.uint8))
     toy = cluster.make(model=model)
     toy.learner.start()
-    watch = toy.learner._running.faults.model_watch
+    watch = toy.learner._options.checks._audit
     model.codes = model.codes.clone()
-    watch.check_frozen()
+    watch.find_suspects()
     toy.train()
     model.codes = model.codes + 1
-    watch.check_frozen()
+    watch.find_suspects()
     with pytest.raises(ManifestError, match="Buffer 'codes' was changed, but is too large"):
         toy.train()
     toy.learner.close()
 
 
-def with_late_buffer(cluster, first, values_at):
+def with_late_buffer(cluster, first, values_at, *, persistent=True, **arguments):
     model, steps = nn.Linear(4, 1), count()
-    model.register_buffer("late", first)
+    model.register_buffer("late", first, persistent=persistent)
     model.register_forward_pre_hook(lambda *_: setattr(model, "late", values_at(next(steps))))
-    return cluster.make(model=model)
+    return cluster.make(model=model, **arguments)
 
 
-CACHES = {
+LATE_VALUES = {
     "filled once": lambda _: torch.arange(8.0).cos(),
-    "grown in every step": lambda step: torch.arange(4096.0 + 64 * step).cos(),
-    "replaced now and then": lambda step: torch.full((8,), (step + 1) // 2 / 3),
+    "statistic": lambda _: torch.randn(3),
     "mask": lambda step: torch.ones(step + 1, step + 1, dtype=torch.bool).tril(),
 }
 
 
 @pytest.mark.parametrize("first", [None, torch.empty(0)], ids=["absent", "empty"])
-@pytest.mark.parametrize("kind", CACHES)
-def test_a_cache_may_appear_after_the_start(cluster, first, kind):
-    with with_late_buffer(cluster, first, CACHES[kind]) as toy:
-        toy.train(model_watch.PERIOD_STEPS + model_watch.SAMPLED_STEPS)
-        toy.learner.drain(0)
+@pytest.mark.parametrize("kind", LATE_VALUES)
+def test_a_buffer_that_the_result_would_lack_is_refused(cluster, first, kind):
+    toy = with_late_buffer(cluster, first, LATE_VALUES[kind])
+    toy.learner.start()
+    with pytest.raises(ManifestError, match=r"'late' had no values.*persistent=False.*local_tensors=\['late'\]"):
+        toy.train(audit.FIRST_STEP)
+    toy.learner.close()
 
 
 @pytest.mark.parametrize("first", [None, torch.empty(0)], ids=["absent", "empty"])
-def test_a_statistic_may_not_appear_after_the_start(cluster, first):
-    toy = with_late_buffer(cluster, first, lambda _: torch.randn(3))
+@pytest.mark.parametrize("remedy", [{"persistent": False}, {"local_tensors": ["late"]}], ids=["unsaved", "local"])
+def test_a_declared_cache_may_appear_and_grow_also_after_a_restart(cluster, tmp_path, first, remedy):
+    for _ in range(2):
+        with with_late_buffer(cluster, first, LATE_VALUES["mask"], checkpoint_dir=tmp_path / "own", **remedy) as toy:
+            toy.train(audit.FIRST_STEP)
+            toy.learner.drain(0)
+    assert toy.learner.num_steps == 2 * audit.FIRST_STEP
+
+
+def test_a_frozen_module_may_be_attached_but_not_change(toy):
+    toy.model[1].metric = nn.Linear(2, 2).requires_grad_(False)
+    toy.model[1].shortcut = toy.model[2].weight
+    toy.train(audit.PERIOD_STEPS + 1)
+    toy.model[1].metric.bias.data.add_(1)
+    with pytest.raises(ManifestError, match=r"'1.metric.bias' of the model's state_dict has changed"):
+        toy.train(audit.PERIOD_STEPS)
+
+
+class WithExtraState(nn.Linear):
+    scale = None
+
+    def get_extra_state(self):
+        return {"name": "toy", "sizes": [4, torch.ones(2, dtype=torch.int8)], "scale": self.scale}
+
+
+@pytest.mark.parametrize(("scale", "local_tensors", "is_refused"), [(None, (), 0), (2, (), 1), (2, "_extra_state", 0)])
+def test_extra_state_is_local_or_unchanged(cluster, scale, local_tensors, is_refused):
+    toy = cluster.make(model=WithExtraState(4, 1), local_tensors=local_tensors, checkpoint_dir=None)
     toy.learner.start()
-    with pytest.raises(ManifestError, match=r"'late' changes in every step.*forward pass.*persistent=False"):
-        toy.train(model_watch.SAMPLED_STEPS)
+    toy.model.scale = scale
+    with pytest.raises(ManifestError, match=r"local_tensors=\['_extra_state'\]") if is_refused else nullcontext():
+        toy.train(audit.FIRST_STEP)
     toy.learner.close()
+
+
+@pytest.mark.parametrize("dtypes", [[torch.bfloat16], [torch.float16, torch.float32], [torch.float64]])
+def test_a_frozen_tensor_may_be_cast_but_not_change(dtypes):
+    model = nn.Linear(64, 64).requires_grad_(False)
+    watch = audit.StateAudit(inspection.describe(model), [])
+    for dtype in dtypes:
+        model.to(dtype)
+    model.load_state_dict(copy.deepcopy(model.state_dict()))  # a write that torch counts
+    watch.find_suspects()
+    watch.before_checkpoint()
+    watch.compare_samples()
+    model.bias.data.neg_()
+    with pytest.raises(ManifestError, match="'bias' is frozen and was changed"):
+        watch.compare_samples()
+
+
+def test_a_refusal_is_repeated_although_the_script_catches_it(toy):
+    own = copy.deepcopy(toy.model.state_dict())
+    load(toy.model, toy.old)
+    with pytest.raises(ScriptError, match="load_state_dict changed"):
+        toy.train()
+    load(toy.model, own)
+    for call in (toy.train, toy.learner.flush, toy.learner.drain):
+        with pytest.raises(ScriptError, match="load_state_dict changed"):
+            call()
+
+
+def test_a_saved_or_copied_model_has_only_the_hooks_of_the_script(toy, tmp_path):
+    handle = toy.model[0].register_state_dict_pre_hook(print)
+    copied = copy.deepcopy(toy.model)
+    assert list(copied[0]._state_dict_pre_hooks.values()) == [print]
+    assert not any(one._forward_pre_hooks or one._load_state_dict_pre_hooks for one in copied.modules())
+    handle.remove()
+    torch.save(toy.model, tmp_path / "model.pt")  # noqa: TID251 - as scripts do
+    with torch.serialization.safe_globals([nn.Sequential, nn.Linear, nn.Tanh]):
+        assert torch.equal(torch.load(tmp_path / "model.pt")[2].weight, toy.model[2].weight)  # noqa: TID251
 
 
 def with_left_out_optimizer(cluster, **arguments):
@@ -281,14 +346,14 @@ def test_a_restart_does_not_forget_that_the_script_unfreezes_a_layer(cluster, tm
 
 
 def test_a_background_check_during_a_swap_of_frozen_values_is_harmless(toy):
-    watch, own = toy.learner._running.faults.model_watch, copy.deepcopy(toy.model.state_dict())
+    watch, own = toy.learner._options.checks._audit, copy.deepcopy(toy.model.state_dict())
     load(toy.model, {name: values + 1 for name, values in own.items()})
-    watch.check_frozen()
-    assert watch.frozen.suspects == {"0.bias"}
+    watch.find_suspects()
+    assert watch.suspects == {"0.bias"}
     load(toy.model, own)
     toy.train()
     toy.model[0].bias.add_(1)
-    watch.check_frozen()
+    watch.find_suspects()
     with pytest.raises(ManifestError, match="frozen and was changed"):
         toy.train()
 

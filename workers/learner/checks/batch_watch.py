@@ -14,10 +14,11 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.utils.hooks import RemovableHandle
 
-from isles.workers.learner.checks.module_hook import ModuleHook
-from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.checks.check import Check
+from isles.workers.learner.checks.module_hook import uncopied
+from isles.workers.learner.sync.events import StepReport
+from isles.workers.learner.tensors.samples import sample
 
 WATCHED_BATCHES: Final = 8
 """Different batches that are hashed. With fewer, learners that draw from a tiny data set could agree by chance."""
@@ -28,55 +29,48 @@ VALUES_MAX: Final = 1 << 16
 """Limits of the inputs that are hashed in one step, and of the values that are copied from each."""
 
 
-class BatchWatch:
-    """Hashes the inputs of one forward pass in each of a few steps. Use it only on the training thread.
+class BatchWatch(Check):
+    """Hashes the inputs of one forward pass in each of a few steps.
 
     It starts after the first step, in which torch.compile traces the model, and sees no calls inside compiled code.
     """
 
     def __init__(self, model: nn.Module) -> None:
+        super().__init__()
         self.checksum: int | None = None
         """Set after the last watched batch. Never if the inputs hardly vary: all learners may need all of those."""
         self._model = model
         self._steps_left = WATCHED_STEPS_MAX
         self._checksums: list[int] = []
-        self._hooks: list[RemovableHandle] = []
+
+    def after_step(self, step: StepReport) -> None:
+        if step.cursor:  # the broker divides the data
+            self._steps_left = 0
+        self.end_step()
 
     def end_step(self) -> None:
         """Watch the next step, if it is one of the first."""
-        self._remove_hooks()
+        self.close()
         if self._steps_left:
             self._steps_left -= 1
-            hook = ModuleHook(self._hash_inputs)
             for module in (self._model, *self._model.children()):  # a script may call other methods than `forward`
-                self._hooks.append(nn.Module.register_forward_pre_hook(module, hook, prepend=True, with_kwargs=True))
-
-    def close(self) -> None:
-        """Stop watching. Idempotent."""
-        self._steps_left = 0
-        self._remove_hooks()
+                hook = nn.Module.register_forward_pre_hook(module, self._hash_inputs, prepend=True, with_kwargs=True)
+                self._hooks.enter_context(uncopied(hook))
 
     def _hash_inputs(self, module: nn.Module, args: Any, kwargs: Any = None) -> None:
         if torch.compiler.is_compiling() or not torch.is_grad_enabled():  # all learners may validate on one batch
             return
-        self._remove_hooks()
+        self.close()
         with suppress(RuntimeError, TypeError):  # sparse, nested and vmap's tensors cannot be read
             checksum = 0
             for tensor in islice(_tensors((args, kwargs)), TENSORS_MAX):
                 if tensor.is_cuda and torch.cuda.is_current_stream_capturing():
                     return
-                values = local(tensor.detach()).flatten()
-                sample = values[:: (len(values) // VALUES_MAX + 1) | 1]  # an odd stride visits all columns
-                sample = sample.to("cpu", copy=True, memory_format=torch.contiguous_format)
-                checksum = zlib.crc32(sample.view(torch.uint8).numpy().tobytes(), checksum)
+                checksum = zlib.crc32(sample(tensor, VALUES_MAX).cpu().view(torch.uint8).numpy().tobytes(), checksum)
             self._checksums.append(checksum)
         if len(set(self._checksums)) == WATCHED_BATCHES:
             self._steps_left = 0
             self.checksum = zlib.crc32(str(self._checksums).encode())
-
-    def _remove_hooks(self) -> None:
-        while self._hooks:
-            self._hooks.pop().remove()
 
 
 def _tensors(inputs: Any) -> Iterator[Tensor]:

@@ -15,16 +15,15 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
-from isles.proto.errors import UsageError
+from isles.proto.errors import ScriptError
 from isles.workers.learner import private_names
-from isles.workers.learner.checks.module_hook import ModuleHook
-from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.checks.check import Check
+from isles.workers.learner.checks.module_hook import uncopied
+from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.tensors.samples import sample
 
-SAMPLE_VALUES: Final = 1024
-"""Approximate number of values compared per tensor."""
 OWN_SAMPLES_MAX: Final = 8
 """Recent samples kept per tensor between two steps, besides the first ones."""
 FAR: Final = 1e30
@@ -66,51 +65,46 @@ class _OwnSamples:
         return [one for one in (self._first, self._reference) if one is not None]
 
 
-class LoadWatch:
-    """Watches `load_state_dict` on a model and its submodules. Use it only on the training thread."""
+class LoadWatch(Check):
+    """Watches `load_state_dict` on a model and its submodules."""
 
     def __init__(self, tensors: ModelTensors, optimizers: Sequence[Optimizer], before_load: Callable[[], None]) -> None:
         """Set up the watch. `before_load` must block until the parameters may be changed."""
+        super().__init__()
         self._tensors = tensors
         self._optimizers = optimizers
         self._before_load = before_load
         self._names = {id(one): name for name, one in tensors.parameters.items()}
-        self._hooks: list[RemovableHandle] = []
         self._own: dict[str, _OwnSamples] = defaultdict(_OwnSamples)
         self._loaded: dict[str, Tensor] = {}
         self._trained_on: set[str] = set()
         """Parameters whose loaded values an optimizer has stepped from."""
 
     def start(self) -> None:
-        """Install the hooks."""
-        on_save, on_load = ModuleHook(self._on_save), ModuleHook(self._on_load)
         base: Any = nn.Module  # TorchScript modules hide these methods, but run the hooks
         for module in self._tensors.model.modules():
             if any(self._watched(module)):
-                self._hooks.append(base.register_state_dict_pre_hook(module, on_save))
-                self._hooks.append(private_names.register_load_hook(module, on_load, with_module=True))
+                self._hooks.enter_context(uncopied(base.register_state_dict_pre_hook(module, self._on_save)))
+                on_load = private_names.register_load_hook(module, self._on_load, with_module=True)
+                self._hooks.enter_context(uncopied(on_load))
         for optimizer in self._optimizers:
             if hasattr(optimizer, "_optimizer_step_pre_hooks"):
-                self._hooks.append(optimizer.register_step_pre_hook(self._on_step))
-
-    def close(self) -> None:
-        """Remove the hooks. Idempotent."""
-        while self._hooks:
-            self._hooks.pop().remove()
+                self._hooks.enter_context(optimizer.register_step_pre_hook(self._on_step))
 
     def take_reference(self) -> None:
         """Sample all parameters before the loop changes them in ways that no hook sees."""
-        if self._hooks:
-            for name, parameter in self._tensors.parameters.items():
-                if name not in self._loaded:
-                    self._own[name].add(sample(parameter), is_reference=True)
+        for name, parameter in self._tensors.parameters.items():
+            if name not in self._loaded:
+                self._own[name].add(sample(parameter), is_reference=True)
 
-    def check(self) -> None:
-        """Raise UsageError if loaded weights are in effect. Call it before the learner reads or writes the model."""
+    def after_step(self, step: StepReport) -> None:
+        self.before_checkpoint()
+
+    def before_checkpoint(self) -> None:
         if not self._own:
             return
         if names := self._trained_on or self._in_effect():
-            raise UsageError(
+            raise ScriptError(
                 f"load_state_dict changed parameter {min(names)!r} after the Learner started, and the run would take "
                 "the change for training. Load weights before starting the Learner, or call drain() before loading. "
                 "To swap them temporarily, call wait_for_snapshot() first and restore them before the next step."
@@ -160,12 +154,6 @@ class LoadWatch:
                 margin += min(_distance(live, own) for own in candidates) - _distance(live, loaded)
                 names.add(name)
         return names if margin > 0 else set()
-
-
-def sample(tensor: Tensor) -> Tensor:
-    """Copy evenly spaced values without waiting for the device. An odd stride avoids sampling one column only."""
-    tensor = local(tensor)
-    return tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLE_VALUES | 1].clone()
 
 
 def _distance(first: Tensor, second: Tensor) -> float:

@@ -1,26 +1,40 @@
-"""A hook that a copy of its module does not inherit."""
+"""Keep a module's hook out of its pickles and deep copies, which then need neither the learner nor isles.
+
+torch copies a module's hooks with it, and has no way to exclude one. Its global hooks are not copied, but those that
+run before a forward pass get no keyword arguments, and there are none for `load_state_dict`.
+"""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from torch.utils.hooks import RemovableHandle
 
-class ModuleHook:
-    """Calls a function, but does nothing in a copied or pickled model, which then needs neither the learner nor isles.
 
-    torch copies a module's hooks with it, and has no way to exclude one. Its global hooks are not copied, but those
-    that run before a forward pass get no keyword arguments, and there are none for `load_state_dict`.
+@contextmanager
+def uncopied(handle: RemovableHandle) -> Iterator[None]:
+    """Hide a hook from copies for a block, and then remove it.
+
+    The module's tables stay the same objects, to which the script's own handles refer. Each gets a `__reduce_ex__`,
+    which pickle and `copy` look up on the instance.
     """
+    tables = [table for reference in (handle.hooks_dict_ref, *handle.extra_dict_ref) if (table := reference())]
+    for table in tables:
+        vars(table).setdefault("hidden", set()).add(handle.id)
+        vars(table)["__reduce_ex__"] = partial(_reduce, table)
+    try:
+        yield
+    finally:
+        handle.remove()
+        for table in tables:
+            table.hidden.remove(handle.id)
+            if not table.hidden:
+                del table.hidden, table.__reduce_ex__
 
-    def __init__(self, call: Callable[..., None]) -> None:
-        self._call = call
 
-    def __call__(self, *arguments: Any) -> None:
-        self._call(*arguments)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # The standard library has no function that only ignores its arguments. Logging at NOTSET does just that.
-        return partial, (logging.getLogger().log, logging.NOTSET, "")
+def _reduce(table: Any, _protocol: int) -> tuple[Any, ...]:
+    return OrderedDict, (), None, None, iter([item for item in table.items() if item[0] not in table.hidden])

@@ -13,9 +13,10 @@ from typing import Final
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
+from isles.workers.learner.checks.check import Check
 from isles.workers.learner.optimizers.copies import with_step_hooks
+from isles.workers.learner.sync.events import StepReport
 
 CHECK_STEPS: Final = 10
 """Steps between checks while all is well, because reading `found_inf` waits for the device."""
@@ -23,29 +24,26 @@ ORDINARY_SKIPS: Final = 20
 """Skipped steps in a row that are no fault. The default scale falls to 1 in 16."""
 
 
-class OverflowWatch:
-    """Follows the steps of a learner's optimizers. Use it only on the training thread."""
+class OverflowWatch(Check):
+    """Follows the steps of a learner's optimizers."""
 
-    def __init__(self) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        super().__init__()
         self.is_stuck = False
         """Whether the last step was one of many skipped ones, although the scale is below 1."""
-        self._hooks: list[RemovableHandle] = []
+        self._optimizers = optimizers
         self._has_stepped = False
         self._found_inf: Tensor | None = None
         self._num_steps = self._num_skipped = 0
         self._scales: dict[GradScaler, float] | None = None
 
-    def start(self, optimizers: Sequence[Optimizer]) -> None:
-        hookable = filter(None, map(with_step_hooks, optimizers))
-        self._hooks = [optimizer.register_step_post_hook(self._after_step) for optimizer in hookable]
+    def start(self) -> None:
+        for optimizer in filter(None, map(with_step_hooks, self._optimizers)):
+            self._hooks.enter_context(optimizer.register_step_post_hook(self._on_optimizer_step))
 
-    def close(self) -> None:
-        """Remove the hooks. Idempotent."""
-        while self._hooks:
-            self._hooks.pop().remove()
-
-    def end_step(self) -> None:
-        """Update `is_stuck` after a step whose tokens the loop has counted."""
+    def after_step(self, step: StepReport) -> None:
+        if not step.tokens:  # the loop knows that it has skipped this one
+            return
         if self._num_skipped or self._num_steps % CHECK_STEPS == 0:
             is_skipped = not self._has_stepped or bool(self._found_inf)
             self._num_skipped = self._num_skipped + 1 if is_skipped else 0
@@ -53,7 +51,7 @@ class OverflowWatch:
         self._has_stepped, self._found_inf = False, None
         self._num_steps += 1
 
-    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+    def _on_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
         self._has_stepped, self._found_inf = True, getattr(optimizer, "found_inf", None)
 
     def _is_scale_collapsing(self) -> bool:

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ConfigError, ManifestError
 from isles.proto.run.manifest import Manifest, Role, TensorSpec
+from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.channel import Channel
 from isles.workers.learner.distributed.flat import GroupFlatModel
@@ -33,6 +34,7 @@ class RankGroup:
         model: nn.Module,
         optimizers: Sequence[Optimizer],
         *,
+        checks: Checks,
         learner: str,
         timeout_seconds: float,
         should_stop: Callable[[], bool],
@@ -40,7 +42,7 @@ class RankGroup:
         copier: Copier = BLOCKING,
     ) -> None:
         self.calls = Calls(Channel(topology.ranks, timeout_seconds), should_stop)
-        self.rank = RankModel(model, optimizers, topology, learner, self.calls, copier, local_tensors)
+        self.rank = RankModel(model, optimizers, topology, learner, self.calls, checks, copier, local_tensors)
         self.layout: Layout
         self.flat: GroupFlatModel
         self.folder: Path

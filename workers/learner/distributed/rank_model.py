@@ -17,8 +17,7 @@ from isles.proto.errors import ManifestError, StoreError
 from isles.proto.run.manifest import Manifest, Role
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.checkpoint import read_verified, write_shard
-from isles.workers.learner.checks.load_watch import LoadWatch, sample
-from isles.workers.learner.checks.model_watch import ModelWatch
+from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.connection import Tag
 from isles.workers.learner.distributed.corrections import Corrections
@@ -32,6 +31,7 @@ from isles.workers.learner.tensors.dtensors import box_of, box_size, cut, is_dte
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
 from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
 from isles.workers.learner.tensors.names import named_tensors
+from isles.workers.learner.tensors.samples import sample
 from isles.workers.learner.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
 from isles.workers.learner.tensors.snapshots import BackgroundCopies
 from isles.workers.learner.tensors.swap import WeightSwap
@@ -57,6 +57,7 @@ class RankModel:
         topology: Topology,
         learner: str,
         calls: Calls,
+        checks: Checks,
         copier: Copier,
         local_tensors: Sequence[str] = (),
     ) -> None:
@@ -71,7 +72,7 @@ class RankModel:
         self.inner = InnerOptimizers(optimizers)
         self.slots: dict[str, TensorSlot] = {}
         """The synchronised tensors of which this rank holds values."""
-        self._loads: LoadWatch | None = None
+        self._checks = checks
         self.tensors: ModelTensors
         self.data_place: tuple[int, int] | None = None
         """The data rank and the number of data ranks."""
@@ -139,7 +140,6 @@ class RankModel:
             for one in manifest.slices(fragment.fragment_id)
             if one.name in self._parts and box_size(self._parts[one.name].box)
         }
-        self._watch = ModelWatch(self.tensors, self._optimizers, self._local_tensors)
 
     def prepare_transfers(self, wait_factor: float) -> None:
         """Set up the background transfers, after the last `bind`."""
@@ -153,36 +153,20 @@ class RankModel:
         if self._copies is not None and not self._channel.is_leader:  # the leader's executor has its own
             self._copies.start()
         self.inner.start()
-        self._loads = LoadWatch(self.tensors, self._optimizers, self.finish_sending)
-        self._loads.start()
-        self._watch.start()
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
         self.inner.close()
         if self._copies is not None:
             self._copies.close()
-        if self._loads is not None:
-            self._loads.close()
-            self._watch.close()
 
     # ---------------------------------------------------------------------------------------------------------- syncing
-
-    def take_reference(self) -> None:
-        """Sample this rank's weights before a temporary swap."""
-        if self._loads is not None:
-            self._loads.take_reference()
-
-    def check_loads(self) -> None:
-        """Raise UsageError if other weights were loaded."""
-        if self._loads is not None:
-            self._loads.check()
 
     def check(self) -> dict[str, bool]:
         """Prepare for reads and writes, and return which optimizer state seems to hold parameter copies here."""
         self._reshard()
-        self._watch.check_frozen()
-        self._watch.check_structure()
+        self._checks.find_suspects()
+        self._checks.before_checkpoint()
         self.inner.inspect()
         return self.inner.is_copy_by_key
 
@@ -241,7 +225,6 @@ class RankModel:
     def note_step(self) -> None:
         """Record whether the optimizer steps since the last call ran the hook that waits for copies."""
         if self._copies is not None:
-            self._watch.observe_step()
             self._will_wait = self._copies.will_wait
             self._copies.forget_steps()
 

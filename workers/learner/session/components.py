@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-
-from torch import nn
 
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.session.checkpoint_schedule import CheckpointSchedule
 from isles.workers.learner.session.executor import SyncExecutor
-from isles.workers.learner.session.faults import FaultDetector
 from isles.workers.learner.session.progress import OwnProgress
 from isles.workers.learner.session.validation import SiteValidation
 from isles.workers.learner.sync.state_machine import SyncStateMachine
+from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.tensors.swap import WeightSwap
 
 
@@ -26,7 +23,7 @@ class Components:
     store: str
     """The name of the run's store."""
     data_seed: int
-    parameters: Mapping[str, nn.Parameter]
+    tensors: ModelTensors
     machine: SyncStateMachine
     executor: SyncExecutor
     comm_thread: CommThread
@@ -35,6 +32,5 @@ class Components:
     checkpoints: CheckpointSchedule
     validation: SiteValidation
     swap: WeightSwap
-    faults: FaultDetector
     shard_request: RequestShards | None = None
     """The latest request for data shards."""

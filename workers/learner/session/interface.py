@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from torch import nn
-
 from isles.proto.errors import UsageError
 from isles.proto.messages import ShardGroup
 from isles.proto.run.record import RunRecord
 from isles.workers.learner.session.startup import WantedBudget
 from isles.workers.learner.session.view import View
 from isles.workers.learner.sync.events import Reading, StepReport
+from isles.workers.learner.tensors.inspection import ModelTensors
 
 
 class LearnerSession(Protocol):
@@ -43,8 +42,8 @@ class LearnerSession(Protocol):
         """The data rank and the number of data ranks."""
 
     @property
-    def parameters(self) -> Mapping[str, nn.Parameter]:
-        """The synchronised parameters that this process holds, by their names in the manifest. Needs `start`."""
+    def tensors(self) -> ModelTensors:
+        """The tensors that this process holds, by their names in the manifest. Needs `start`."""
 
     def set_tokens(self, tokens: int) -> None: ...
 

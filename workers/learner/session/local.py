@@ -8,9 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, SupportsInt
 
-from torch import nn
-
-from isles.proto.errors import UsageError
+from isles.proto.errors import ScriptError, UsageError
 from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
 from isles.proto.run.features import PRIVATE_SITES
@@ -37,6 +35,7 @@ from isles.workers.learner.session.view import View
 from isles.workers.learner.sync.counters import parse_step
 from isles.workers.learner.sync.events import DrainRequested, Reading, StepReport
 from isles.workers.learner.telemetry import MetricWindow
+from isles.workers.learner.tensors.inspection import ModelTensors
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""
@@ -96,8 +95,8 @@ class LocalSession(LearnerSession):
         return self.parts.run_progress.record
 
     @property
-    def parameters(self) -> Mapping[str, nn.Parameter]:
-        return self.parts.parameters
+    def tensors(self) -> ModelTensors:
+        return self.parts.tensors
 
     @property
     def tokens(self) -> int:
@@ -162,14 +161,16 @@ class LocalSession(LearnerSession):
     # --------------------------------------------------------------------------------------------------------- training
 
     def report_step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> StepReport:
-        """Describe this rank's last step. Raises UsageError if an argument is out of range."""
+        """Describe and check this rank's last step. Raises UsageError for a refusal or an argument out of range."""
         count, places = parse_step(tokens, cursor)
-        return StepReport(count, cursor=places, decay=self.decay.take(), readings=(reading,))
+        step = StepReport(count, cursor=places, decay=self.decay.take(), readings=(reading,))
+        self._options.checks.after_step(step)
+        return step
 
     def step(self, report: Callable[[], StepReport]) -> None:
         is_first_step = self._parts is not None and not self._parts.own_progress.counters.steps
         if is_first_step and (topology := self.find_topology()):
-            raise UsageError(
+            raise ScriptError(
                 f"The model was wrapped for ranks {topology.ranks} after worker {self.label} started, so they would "
                 "drift apart. Start the Learner after DistributedDataParallel, fully_shard or accelerator.prepare."
             )
@@ -182,7 +183,10 @@ class LocalSession(LearnerSession):
         own_progress.thread.claim()
         if any(step.readings):
             own_progress.add_readings(step.readings, begun)
-        step.tokens = parts.faults.check_step(step, self._has_bad_metrics)
+        if is_stuck := self._options.checks.overflow.is_stuck:
+            step.tokens = 0
+        if not step.tokens and parts.executor.non_finite.is_check_due:  # seldom, since it waits for the device
+            parts.executor.non_finite.has_bad_metrics = self._has_bad_metrics() or is_stuck
         if self._is_flushing:
             self._end_flush()
         if step.tokens and not own_progress.counters.tokens:
@@ -277,7 +281,7 @@ class LocalSession(LearnerSession):
         """See `Learner.flush`. With `may_end`, a finished run's model may become final without more work from here."""
         parts = self._active_parts
         parts.run_progress.was_short_at_step = False
-        parts.faults.load_watch.check()
+        parts.executor.check_model()
         if self._is_flushing:
             parts.comm_thread.mailbox.wait(timeout_seconds)
         parts.executor.process_pending(DrainRequested())
@@ -320,7 +324,6 @@ class LocalSession(LearnerSession):
 
     def wait_for_snapshot(self) -> None:
         self.parts.executor.snapshots.finish()
-        self.parts.faults.load_watch.take_reference()
 
     def ignore_peers(self) -> None:
         """See `Learner.ignore_peers`."""
@@ -332,8 +335,6 @@ class LocalSession(LearnerSession):
 
     def begin_validation(self) -> None:
         parts = self.parts if self.holds_final is not None else self._active_parts
-        if not self.has_left:
-            parts.faults.load_watch.check()
         final_versions = parts.machine.versions if self.holds_final else None
         parts.validation.begin(parts.run_progress, final_versions)
 
@@ -360,17 +361,16 @@ class LocalSession(LearnerSession):
         machine, executor = parts.machine, parts.executor
         if self.has_left:
             return machine.is_drained
-        parts.faults.check_end()
+        executor.check_model()
         executor.snapshots.finish()
         executor.close()  # no more optimizer steps follow
         if self._options.privacy is not None and not self.stop_requested:
             self._options.privacy.stop()
         parts.own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
-        parts.faults.close()
         try:
             is_final = self._await_merge(total_seconds, is_final_wanted=is_final_wanted)
         finally:  # write the checkpoint even after an interrupt
-            parts.comm_thread.untrained = parts.faults.non_finite.untrained
+            parts.comm_thread.untrained = executor.non_finite.untrained
             machine.release_shards(parts.comm_thread.untrained)  # or a restart would skip that data
             unstorable = parts.checkpoints.write_last()
         fields = {"steps": machine.num_steps, "tokens": parts.own_progress.tokens, "is_complete": machine.is_drained}
@@ -441,7 +441,6 @@ class LocalSession(LearnerSession):
             parts.own_progress.thread.release()
             try:
                 parts.swap.discard()
-                parts.faults.close()
                 parts.executor.close()
             finally:  # even after an interrupt, or heartbeats would keep the lease alive
                 was_lingering, self._is_lingering = self._is_lingering, False

@@ -14,8 +14,6 @@ from torch.optim import Optimizer
 from isles.proto.observability.logs import Logger
 from isles.proto.run.manifest import Manifest, Role
 from isles.workers.learner.checkpoint import Checkpoint
-from isles.workers.learner.checks.failed_plan import remembering
-from isles.workers.learner.checks.model_watch import ModelWatch
 from isles.workers.learner.comm.join import Joined
 from isles.workers.learner.distributed.group import RankGroup
 from isles.workers.learner.distributed.shard_files import for_this_rank
@@ -47,8 +45,8 @@ class ModelAccess(Protocol):
 
     def bind(
         self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
-    ) -> tuple[FlatModel, SyncExecutor, ModelWatch | None]:
-        """Return the flat view for training, its executor, and a watch unless each rank has its own."""
+    ) -> tuple[FlatModel, SyncExecutor]:
+        """Return the flat view for training, and its executor."""
 
     def restore(self, executor: SyncExecutor, checkpoint: Checkpoint, tensors: ModelTensors) -> None:
         """Restore a checkpoint that any number of ranks has written."""
@@ -59,13 +57,12 @@ class LocalAccess(ModelAccess):
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._folder: Path | None = None
 
     def poll_stop(self) -> bool:
         return self._options.should_stop()
 
     def use_folder(self, folder: Path) -> None:
-        self._folder = folder
+        """Do nothing: no other process needs it."""
 
     def describe(
         self, model: nn.Module, stored: Collection[str] = (), roles: Mapping[str, Role] = NO_ROLES
@@ -81,22 +78,21 @@ class LocalAccess(ModelAccess):
 
     def bind(
         self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
-    ) -> tuple[FlatModel, SyncExecutor, ModelWatch]:
+    ) -> tuple[FlatModel, SyncExecutor]:
         options, tensors = self._options, joined.tensors
         flat = FlatModel(tensors, joined.manifest, options.copier)
-        watch = ModelWatch(tensors, options.optimizers, options.local_tensors)
         executor = SyncExecutor(
             machine,
             flat,
             options.optimizers,
             tensors.buffers,
             local_parameters=tensors.local_parameters,
-            check_model=remembering(watch.check_structure, self._folder, joined.welcome.store),
+            check_model=options.checks.before_checkpoint,
             should_stop=should_stop,
             clock=options.clock,
             log=log,
         )
-        return flat, executor, watch
+        return flat, executor
 
     def restore(self, executor: SyncExecutor, checkpoint: Checkpoint, tensors: ModelTensors) -> None:
         unshard = partial(for_this_rank, tensors=tensors, optimizers=self._options.optimizers)
@@ -109,14 +105,12 @@ class GroupAccess(ModelAccess):
     def __init__(self, options: Options, group: RankGroup) -> None:
         self._options = options
         self._group = group
-        self._folder: Path | None = None
 
     def poll_stop(self) -> bool:
         return self._group.calls.poll_stop()
 
     def use_folder(self, folder: Path) -> None:
         self._group.use_folder(folder)
-        self._folder = folder
 
     def describe(
         self, model: nn.Module, stored: Collection[str] = (), roles: Mapping[str, Role] = NO_ROLES
@@ -128,19 +122,19 @@ class GroupAccess(ModelAccess):
 
     def bind(
         self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
-    ) -> tuple[FlatModel, SyncExecutor, None]:
+    ) -> tuple[FlatModel, SyncExecutor]:
         options, flat = self._options, self._group.flatten(joined.manifest)
         self._group.calls.ask(self._group.rank.prepare_transfers, flat.wait_factor)
         executor = GroupExecutor(
             self._group,
             machine,
             options.optimizers,
-            check_model=remembering(self._group.check, self._folder, joined.welcome.store),
+            check_model=self._group.check,
             should_stop=should_stop,
             clock=options.clock,
             log=log,
         )
-        return flat, executor, None
+        return flat, executor
 
     def restore(self, executor: SyncExecutor, checkpoint: Checkpoint, tensors: ModelTensors) -> None:
         executor.restore(checkpoint)

@@ -21,6 +21,7 @@ from isles.proto.run.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
+from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.environment import (
     FromEnv,
@@ -47,6 +48,7 @@ class Options:
     model: nn.Module
     optimizers: Sequence[Optimizer]
     local_tensors: tuple[str, ...]
+    checks: Checks
     process_group: ProcessGroup | None
     copier: Copier
     route: Route

@@ -8,12 +8,12 @@ from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, Progress, Timing
 from isles.workers.learner.comm.queues import ReportProgress
 from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.thread import CommThread
-from isles.workers.learner.session.faults import FaultDetector
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.pacer import Pacer
 from isles.workers.learner.session.shared_thread import ThreadUse
 from isles.workers.learner.sync.counters import Counters
 from isles.workers.learner.sync.events import Reading, StepReport
+from isles.workers.learner.sync.non_finite import NonFiniteWatch
 from isles.workers.learner.sync.short_run import ShortRunWatch
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.telemetry import Reporter
@@ -28,7 +28,7 @@ class OwnProgress:
         machine: Its sync state machine.
         snapshots: Its parameter snapshots, for which the optimizer may wait.
         reporter: Summarises the metrics of `Learner.step`.
-        faults: Supplies the faults that a report names.
+        non_finite: Knows whether it keeps computing NaN.
         tokens: The tokens that earlier incarnations trained on.
     """
 
@@ -38,7 +38,7 @@ class OwnProgress:
         machine: SyncStateMachine,
         snapshots: Snapshotter,
         reporter: Reporter,
-        faults: FaultDetector,
+        non_finite: NonFiniteWatch,
         tokens: int,
     ) -> None:
         self.tokens = tokens
@@ -63,7 +63,7 @@ class OwnProgress:
         self._machine = machine
         self._snapshots = snapshots
         self._reporter = reporter
-        self._faults = faults
+        self._non_finite = non_finite
         self._reported_faults: tuple[bool, int | None] = False, None
         self._seconds_in_step = self._seconds_paced = self._stepped_at = self._report_at_tokens = 0.0
 
@@ -79,7 +79,7 @@ class OwnProgress:
 
     @property
     def _present_faults(self) -> tuple[bool, int | None]:
-        return self._faults.non_finite.is_failing, self._faults.batch_watch.checksum
+        return self._non_finite.is_failing, self._options.checks.batches.checksum
 
     @property
     def has_bad_metrics(self) -> bool:
@@ -145,11 +145,11 @@ class OwnProgress:
             scale_max=min(self.scale_max, LEARNERS_MAX),
             is_drained=self.is_drained,
             offers_validation=self._options.asks_for_validation or not progress.steps,
-            is_not_finite=self._faults.non_finite.is_failing and not self._machine.sync.is_deterministic,
+            is_not_finite=self._non_finite.is_failing and not self._machine.sync.is_deterministic,
             checkpoint_error=self.checkpoint_error,
             examples_repeated=self.examples_repeated,
             tokens_repeated=self.tokens_repeated,
-            batches_checksum=self._faults.batch_watch.checksum,
+            batches_checksum=self._options.checks.batches.checksum,
             privacy=None if self._privacy is None else self._privacy.report(),
         )
 

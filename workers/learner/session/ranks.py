@@ -11,11 +11,10 @@ import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from torch import nn
-
 from isles.proto.messages import ShardGroup
 from isles.proto.run.budget_cuts import BudgetCut
 from isles.proto.run.record import Budget, RateChange, Rollback, RunRecord
+from isles.workers.learner.checks.owner import REFUSALS
 from isles.workers.learner.distributed.group import RankGroup
 from isles.workers.learner.distributed.topology import Topology
 from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
@@ -26,6 +25,7 @@ from isles.workers.learner.session.startup import WantedBudget
 from isles.workers.learner.session.view import View, pack_view, unpack_view
 from isles.workers.learner.sync.decay import join_ranks
 from isles.workers.learner.sync.events import Reading, StepReport
+from isles.workers.learner.tensors.inspection import ModelTensors
 
 Lead = Callable[[list[Any]], Any]
 """The leader's part of a collective call. It receives the arguments of all ranks."""
@@ -44,6 +44,7 @@ class RankSession(LearnerSession):
             topology,
             options.model,
             options.optimizers,
+            checks=options.checks,
             learner=options.hello.id,
             local_tensors=options.local_tensors,
             copier=options.copier,
@@ -82,8 +83,8 @@ class RankSession(LearnerSession):
         return self._group.rank.data_place or self._local.data_place
 
     @property
-    def parameters(self) -> Mapping[str, nn.Parameter]:
-        return self._group.rank.tensors.parameters
+    def tensors(self) -> ModelTensors:
+        return self._group.rank.tensors
 
     def set_tokens(self, tokens: int) -> None:
         self._local.set_tokens(tokens)
@@ -154,7 +155,6 @@ class RankSession(LearnerSession):
         if self._local.is_started:
             self._local.parts.executor.snapshots.finish()
         self._group.rank.finish_sending()
-        self._group.rank.take_reference()
 
     def begin_validation(self) -> None:
         if self.holds_final is None:
@@ -200,13 +200,8 @@ class RankSession(LearnerSession):
 
     def _call_on_model(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call that may read or write the parameters."""
-
-        def check_and_prepare() -> Any:
-            self._group.rank.check_loads()
-            return prepare()
-
         self._check_active()
-        return self._call(name, lead, check_and_prepare)
+        return self._call(name, lead, prepare)
 
     def _call(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call (see `Calls.call`), and update the properties on all ranks."""
@@ -215,7 +210,11 @@ class RankSession(LearnerSession):
             result, local = lead(arguments), self._local
             return result, (pack_view(local.view), local.has_lost_broker()) if local.is_started else None
 
-        result, shared = self._group.calls.call(name, prepare, lead_and_share, is_step=name == "step")
+        try:
+            result, shared = self._group.calls.call(name, prepare, lead_and_share, is_step=name == "step")
+        except REFUSALS as refusal:  # perhaps of another rank
+            self._options.checks.remember(refusal)
+            raise
         if shared is not None:
             values, self._has_lost_broker = shared
             self._view = unpack_view(values)

@@ -49,7 +49,6 @@ from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.session.checkpoint_schedule import DEFAULT_SECONDS, CheckpointSchedule
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.executor import SyncExecutor
-from isles.workers.learner.session.faults import FaultDetector
 from isles.workers.learner.session.local_checks import START_OVER, check_training_is_kept
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
@@ -63,6 +62,7 @@ from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.telemetry import Reporter
 from isles.workers.learner.tensors.inspection import check_optimizer
 from isles.workers.learner.tensors.local_tensors import check_patterns
+from isles.workers.learner.tensors.names import entry_names
 
 WantedBudget = Callable[[Budget, RunRecord], Budget]
 """Maps a learner's own budget and the run that it has joined to the budget that this run would need."""
@@ -152,7 +152,9 @@ class Startup:
             access.use_folder(folder)
         tensors = access.describe(options.model)
         is_shared = any(spec.is_synchronised for spec in tensors.specs)
-        check_patterns(options.local_tensors, tensors.names, has_shared_parameters=is_shared)
+        check_patterns(
+            options.local_tensors, [*tensors.names, *entry_names(options.model)], has_shared_parameters=is_shared
+        )
         resumes = "" if folder is None else origin_of(folder)[0]
         check_optimizer(options.model, *options.optimizers)
         found = script_fingerprints(options.model, options.optimizers, options.local_tensors, options.tokenizer)
@@ -197,7 +199,6 @@ class Startup:
         parts.comm_thread.watch.validates_for_site = joined.welcome.validates_for_site
         parts.comm_thread.start()
         parts.executor.start()
-        parts.faults.start()
         await_heads(
             parts.machine,
             parts.comm_thread,
@@ -289,7 +290,9 @@ class Startup:
         instructions += machine.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), options.clock.now())
         if record.rollbacks:
             instructions += machine.handle(RolledBack(record.rollbacks[-1].versions), options.clock.now())
-        flat, executor, model_watch = self._access.bind(joined, machine, should_stop, self.log)
+        if self._folder is not None:
+            options.checks.use_folder(self._folder, joined.welcome.store)
+        flat, executor = self._access.bind(joined, machine, should_stop, self.log)
         executor.deltas.use_features(record.features, joined.manifest)
         if checkpoint is not None:
             self._access.restore(executor, checkpoint, joined.tensors)
@@ -297,9 +300,7 @@ class Startup:
             executor.adopt_copies(self._loaded.is_copy_by_key)
         if is_abandoned:
             executor.drop_optimizer_state()  # which the script may have loaded
-        is_private = options.has_private_data(record)
-        faults = FaultDetector(options, joined.tensors, executor, model_watch, is_private=is_private)
-        own_progress = OwnProgress(options, machine, executor.snapshots, reporter, faults, tokens)
+        own_progress = OwnProgress(options, machine, executor.snapshots, reporter, executor.non_finite, tokens)
         executor.comm_thread = CommThread(
             self._connection,
             record.sync,
@@ -312,7 +313,7 @@ class Startup:
             progress=own_progress.message,
             clock=options.clock,
             log=self.log,
-            check_model=model_watch.check_frozen if model_watch is not None else lambda: None,
+            check_model=options.checks.find_suspects,
             features=record.features,
             shares_cpu=all(parameter.is_cpu for parameter in options.model.parameters()),
             older=None if checkpoint is None else self._older_versions(checkpoint),
@@ -320,7 +321,7 @@ class Startup:
         executor.execute(instructions)
         return Components(
             store=joined.welcome.store,
-            parameters=joined.tensors.parameters,
+            tensors=joined.tensors,
             data_seed=worker_seed(record, self._name, machine.num_steps, is_private=True),
             machine=machine,
             executor=executor,
@@ -330,7 +331,6 @@ class Startup:
             checkpoints=self._schedule_checkpoints(machine, executor, own_progress),
             validation=SiteValidation(options, executor, record, self._name, self.log),
             swap=flat.swap,
-            faults=faults,
         )
 
     def _older_versions(self, checkpoint: Checkpoint) -> dict[int, CachedVersion]:

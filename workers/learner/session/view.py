@@ -91,7 +91,7 @@ class View:
     @property
     def stays_not_finite(self) -> bool:
         """Whether the learner has computed NaN for too long. For `Learner.step`."""
-        return self._parts.faults.non_finite.must_stop
+        return self._parts.executor.non_finite.must_stop
 
     @property
     def is_connected(self) -> bool:

@@ -74,7 +74,8 @@ def check_saved(parameters: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -
     """Raise ConfigError unless a checkpoint's tensors include each local parameter, in its shape and dtype."""
     for name, parameter in parameters.items():
         found = _form(saved[name]) if name in saved else "absent"
-        if found != _form(parameter):
+        may_cast = name in saved and not parameter.requires_grad and parameter.is_floating_point()  # as in the audit
+        if found != _form(parameter) and not (may_cast and saved[name].shape == parameter.shape):
             raise ConfigError(
                 f"The local tensor {name!r} is {_form(parameter)} in the model, but {found} in the checkpoint. Build "
                 f"the model as before, or use an empty checkpoint folder to train new local tensors. {KEEP_LEDGER}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final
 
@@ -17,6 +17,8 @@ PARALLEL_PREFIX: Final = "module."
 """Added by DDP and DataParallel. Plain models use this name too, so these wrappers are recognised by type."""
 OPACUS_PREFIX: Final = "_module."
 """Added by the wrappers that compute per-example gradients. They too are recognised by type."""
+EXTRA_STATE: Final = "_extra_state"
+"""The key of a module's `get_extra_state` in `state_dict`."""
 
 
 def renamer(model: nn.Module, stored: Iterable[str] = ()) -> Callable[[str], str]:
@@ -51,6 +53,26 @@ def named_tensors(model: nn.Module, stored: Iterable[str] = ()) -> dict[str, Ten
     """Return all parameters and buffers by their names in a run. See `renamer` for `stored`."""
     rename = renamer(model, stored)
     return {rename(path): tensor for path, tensor in _by_path(model).items()}
+
+
+def state_entries(model: nn.Module) -> Iterator[tuple[str, nn.Module, object]]:
+    """Yield the path, module and value of each entry of `state_dict`, also of those that are still None.
+
+    It runs none of the hooks of `state_dict`, which may communicate, convert weights or add derived values.
+    """
+    for path, module in model.named_modules(remove_duplicate=False):
+        prefix, unsaved = f"{path}." if path else "", getattr(module, "_non_persistent_buffers_set", ())
+        for key, value in chain(module._parameters.items(), module._buffers.items()):  # noqa: SLF001
+            if key not in unsaved:
+                yield prefix + key, module, value
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            yield prefix + EXTRA_STATE, module, module.get_extra_state()
+
+
+def entry_names(model: nn.Module) -> list[str]:
+    """Return the names of the `state_entries` in the plain model."""
+    rename = renamer(model)
+    return [rename(path) for path, _, _ in state_entries(model)]
 
 
 def _added_prefix(module: nn.Module) -> str:

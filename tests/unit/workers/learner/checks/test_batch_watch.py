@@ -54,10 +54,12 @@ def test_inputs_that_cannot_be_read_do_not_stop_training():
 
 def test_a_copy_of_a_watched_model_runs_without_isles():
     model, batch = Net(), torch.ones(2)
-    BatchWatch(model).end_step()
-    [hook] = copy.deepcopy(model).layer._forward_pre_hooks.values()  # copying uses the same protocol as pickling
-    assert (type(hook).__module__, hook.func.__module__) == ("functools", "logging")
+    (watch := BatchWatch(model)).end_step()
+    copied = copy.deepcopy(model).layer
+    assert len(model.layer._forward_pre_hooks) == 1
+    assert copied._forward_pre_hooks == copied._forward_pre_hooks_with_kwargs == {}
     assert torch.equal(copy.deepcopy(model)(batch), model(batch))
+    watch.close()
 
 
 @pytest.mark.long

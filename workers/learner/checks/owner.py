@@ -1,0 +1,115 @@
+"""Run all checks of a learner's process through their life cycle, and remember a refusal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from torch import nn
+from torch.optim import Optimizer
+
+from isles.proto.errors import ManifestError, ScriptError
+from isles.proto.run.record import RunRecord
+from isles.workers.learner.checks.audit import StateAudit
+from isles.workers.learner.checks.batch_watch import BatchWatch
+from isles.workers.learner.checks.check import Check
+from isles.workers.learner.checks.load_watch import LoadWatch
+from isles.workers.learner.checks.optimizer_watch import OptimizerWatch
+from isles.workers.learner.checks.overflow_watch import OverflowWatch
+from isles.workers.learner.sync.events import StepReport
+from isles.workers.learner.tensors.inspection import ModelTensors
+
+REFUSALS: Final = (ManifestError, ScriptError)
+NOTE_NAME: Final = "refused-change.txt"
+"""Keeps a refused change of the model. A restarted script counts from zero, and might finish without that change."""
+
+
+class Checks:
+    """Owns the checks of one process. See `Check` for the life cycle. After a refusal, every call repeats it."""
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], local_tensors: Sequence[str]) -> None:
+        self.batches = BatchWatch(model)
+        self.overflow = OverflowWatch(optimizers)
+        self._optimizers = optimizers
+        self._local_tensors = local_tensors
+        self._loads: LoadWatch
+        self._audit: StateAudit | None = None
+        self._started: list[Check] = []
+        self._is_closed = False
+        self._refusal: Exception | None = None
+        self._note: tuple[Path, str] | None = None
+
+    def use_folder(self, folder: Path, store: str) -> None:
+        """Keep the note in this checkpoint folder. Raises ManifestError if it has one from the run in `store`."""
+        path, heading = self._note = folder / NOTE_NAME, f"{store}\n"
+        with suppress(OSError):
+            if (noted := path.read_text(encoding="utf-8", errors="replace")).startswith(heading):
+                raise ManifestError(
+                    f"This worker has failed before: {noted.removeprefix(heading)} If the script no longer does that, "
+                    f"delete {path} to resume."
+                )
+
+    def start(
+        self, tensors: ModelTensors, record: RunRecord, before_load: Callable[[], None], *, is_private: bool
+    ) -> None:
+        """Start the checks that every learner has, after the join.
+
+        Args:
+            tensors: This process's part of the model.
+            record: The run's record.
+            before_load: Blocks until the parameters may be changed.
+            is_private: Whether the data is private. A checksum of its batches would confirm a guess of the examples.
+        """
+        self._loads = LoadWatch(tensors, self._optimizers, before_load)
+        self._audit = StateAudit(tensors, self._optimizers, self._local_tensors, is_strict=record.has_strict_checks)
+        self.add(self._loads, self._audit, OptimizerWatch(tensors, self._optimizers), self.overflow)
+        if not is_private:
+            self.add(self.batches)
+
+    def add(self, *checks: Check) -> None:
+        """Start further checks."""
+        for check in checks:
+            self._started.append(check)
+            check.start()
+
+    def after_step(self, step: StepReport) -> None:
+        self._run(() if self._is_closed else self._started, lambda check: check.after_step(step))
+
+    def before_checkpoint(self) -> None:
+        self._run(self._started, lambda check: check.before_checkpoint())
+
+    def close(self) -> None:
+        self._is_closed = bool(self._started)  # a start that has failed may be repeated
+        for check in reversed(self._started):
+            check.close()
+
+    def before_swap(self) -> None:
+        """Sample the parameters before the loop changes them in ways that no hook sees."""
+        if self._started and not self._is_closed:
+            self._loads.take_reference()
+
+    def find_suspects(self) -> None:
+        """See `StateAudit.find_suspects`. Any thread may call it."""
+        if self._audit is not None:
+            self._audit.find_suspects()
+
+    def remember(self, refusal: Exception) -> None:
+        """Keep the first refusal of any rank."""
+        if self._refusal is None and self._started:
+            self._refusal = refusal
+            if self._note is not None and isinstance(refusal, ManifestError):
+                path, heading = self._note
+                with suppress(OSError):
+                    path.write_text(heading + str(refusal), encoding="utf-8")
+
+    def _run(self, checks: Sequence[Check], call: Callable[[Check], None]) -> None:
+        if self._refusal is not None:
+            raise self._refusal
+        try:
+            for check in checks:
+                call(check)
+        except REFUSALS as refusal:
+            self.remember(refusal)
+            raise
