@@ -42,12 +42,12 @@ class Fleet:
         process = self.start(environment, command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         return process.communicate(timeout=WAIT_SECONDS)[0], process.returncode
 
-    def refuse(self, command, code=RefusedError.exit_code):
+    def refuse(self, command):
         """Run a command of the other release. Check that it ends with both versions and the remedy."""
         output, found = self.run(self.elsewhere, command)
-        assert found == code, output
-        remedy = "Upgrade the older one" if self.at_home else f"Install {__version__} there"
-        assert all(text in output.splitlines()[-1] for text in (NEWEST_VERSION, __version__, remedy)), output
+        assert found == RefusedError.exit_code, output
+        wanted = NEWEST_VERSION, __version__, "Upgrade the older one"
+        assert all(text in output.splitlines()[-1] for text in wanted), output
         return output
 
     def alerts(self):
@@ -68,8 +68,7 @@ def stack(tmp_path, monkeypatch):
     before = file_bytes("workers", "relays/relay-us/offers")
     with ExitStack() as processes:
         yield processes
-    after = file_bytes("workers", "relays/relay-us/offers")
-    assert {path: data for path, data in after.items() if path.name != ".gitignore"} == before
+    assert file_bytes("workers", "relays/relay-us/offers") == before
 
 
 def supervised(environment):
@@ -84,8 +83,7 @@ def supervised(environment):
 def test_every_role_of_another_release_is_refused(release, stack, is_home_new):
     fleet = Fleet(stack, *((None, release) if is_home_new else (release, None)))
     broker = f"--broker={fleet.home}"
-    # The release reports any failed request for the status with code 6.
-    fleet.refuse(f"status {broker} {OPERATOR}", code=6 if is_home_new else RefusedError.exit_code)
+    fleet.refuse(f"status {broker} {OPERATOR}")
     assert "refused" not in fleet.alerts()
     assert "checkpoint folder" in fleet.refuse(f"{WORKER} {broker}")
     fleet.refuse(f"outer --id=far {broker} --key=keys/outer.key")

@@ -6,6 +6,7 @@ the main thread then exits. `deadline` ends a process in which that does not hap
 
 from __future__ import annotations
 
+import inspect
 import math
 import os
 import signal
@@ -62,7 +63,7 @@ class DeferredSignals:
         """Handle SIGTERM in a framework's place. The script's own handler, if any, is still called at once."""
         if _is_main_thread():
             self.script_handler = None if script_handler == _PROCESS.handle else script_handler
-            _PROCESS.loops[self] = None
+            _PROCESS.register(self)
             self._framework_handler = signal.signal(signal.SIGTERM, _PROCESS.handle) or signal.SIG_DFL
 
     def restore(self) -> None:
@@ -81,7 +82,7 @@ class _Process:
     """The handlers of this process, and the loops that share them."""
 
     def __init__(self) -> None:
-        self.loops: dict[DeferredSignals, None] = {}
+        self.loops: dict[DeferredSignals, threading.Thread] = {}
         self.stopping: set[threading.Thread] = set()
         """The threads that are in `stop_loops`."""
         self.exit: SystemExit | None = None
@@ -95,11 +96,19 @@ class _Process:
     def handles(self, number: int) -> bool:
         return bool(signal.getsignal(number) == self.handle)
 
-    def add(self, loop: DeferredSignals) -> None:
+    def register(self, loop: DeferredSignals) -> None:
+        """Add a loop, and drop those of frameworks that have ended on this thread without a `restore`."""
+        thread, callers = threading.current_thread(), _callers(inspect.currentframe())
+        for one, its_thread in list(self.loops.items()):
+            if one.entry and its_thread is thread and (one.entry not in callers or one.entry == loop.entry):
+                del self.loops[one]
         if not any(one.received for one in list(self.loops)):
             self.has_exited = False
             DEADLINE.forget_signal()
-        self.loops[loop] = None
+        self.loops[loop] = thread
+
+    def add(self, loop: DeferredSignals) -> None:
+        self.register(loop)
         if _is_main_thread():
             for number, default in DEFAULT_HANDLERS.items():
                 if signal.getsignal(number) == default:
@@ -128,7 +137,7 @@ class _Process:
             self.exit = None
             self.settle()
             raise pending
-        callers = {caller.f_code for caller, _ in traceback.walk_stack(frame)}
+        callers = _callers(frame)
         training = [loop for loop in list(self.loops) if loop.entry is None or loop.entry in callers]
         is_second = number == signal.SIGINT and (self.stopping or any(loop.received for loop in training))
         if (training or self.stopping) and not is_second:
@@ -267,6 +276,10 @@ def _interrupt(main: threading.Thread, number: int, error: SystemExit) -> None:
     signal.pthread_kill(main.ident, number)
     while _PROCESS.exit is not None and time.monotonic() < ends_at:
         time.sleep(POLL_SECONDS)
+
+
+def _callers(frame: FrameType | None) -> set[CodeType]:
+    return {caller.f_code for caller, _ in traceback.walk_stack(frame)}
 
 
 def _is_main_thread() -> bool:
