@@ -9,11 +9,11 @@ takes from them, and the fields of ERROR. OFFER, RELAY_ALIVE and the parts that 
 Golden byte vectors in `tests/conformance` pin all of this. Tags are never reused.
 
     client -> broker, control     HELLO INIT PROGRESS OFFER UPLOAD ASK_VERSION ASK_HEADS LEASE LIST SETTLE COMMIT
-                                  CHECKPOINT ASK_HISTORY SHARDS REPORT ASK_STATUS LEAVE PARDON RAISE_BUDGET
+                                  CHECKPOINT ASK_HISTORY SHARDS ASK_STEPS REPORT ASK_STATUS LEAVE PARDON RAISE_BUDGET
                                   LOWER_BUDGET CHANGE_RATE FINISH RELAY_BEAT OTHER_RELEASE
     broker -> client, control     WELCOME INITIALISED ALIVE GRANT ACCEPTED STORED EXPIRED MERGED REJECTED FENCED
                                   RETRY_AFTER VERSION HEADS LEASED LISTING SETTLED COMMITTED STALE HISTORY
-                                  SHARDS_LEASED DONE STATUS RELAY_ALIVE ERROR
+                                  SHARDS_LEASED STEPS_GRANTED DONE STATUS RELAY_ALIVE ERROR
     relay -> client, control          RECEIPT, and all broker replies
     both directions, bulk         CHUNK CREDIT; client -> broker also FETCH, broker -> client also ERROR
     broker -> all clients, events HINT: a lost one costs latency, never correctness
@@ -768,6 +768,8 @@ class RunState(Part):
     """FINISH has ended the run. RAISE_BUDGET or a rollback reopens it."""
     budget_cuts: BudgetCuts = ()
     """As in the run record."""
+    best_loss: float | None = None
+    """The lowest validation loss so far, unless the run has private data."""
 
     @property
     def is_cut_short(self) -> bool:
@@ -1147,6 +1149,8 @@ class Leave(Message):
     tag = 7
     untrained: Annotated[dict[Count, tuple[Count, Count]], Field(max_length=SHARDS_MAX)] = {}
     """Data shard -> the cursors between which this worker computed only NaN. Others should read that data again."""
+    unused_steps: Annotated[tuple[tuple[Count, Count], ...], Field(max_length=2)] = ()
+    """The blocks from STEPS_GRANTED, or their rests, that this worker's loop has not reached."""
     is_mismatch: bool = False
     """The worker has found that it does not match the run. It sends no details, since a site's may be private."""
 
@@ -1516,6 +1520,38 @@ class ShardsLeased(Message):
     """The run's first `data_sample`, if the request had one."""
 
 
+class AskSteps(Message):
+    """Worker -> broker: request the next block of the run's step numbers, for `Learner.steps` and `Learner.epochs`.
+
+    All numbers count the budget's unit, so that workers with different batch sizes share one counter.
+    """
+
+    tag = 66
+    serial: Count
+    """Counts this incarnation's requests. A repeated one gets the same block."""
+    count: Count
+    multiple: Annotated[int, Field(ge=1, le=COUNT_MAX)] = 1
+    """The block ends at a multiple of this, so that no accumulation of gradients spans two workers."""
+    done: Count = 0
+    """The work of all workers so far, as far as this one knows. A lower counter moves up to it."""
+    lead_max: Count = 0
+    """A counter that is further ahead of `done` goes back to it."""
+    end: Count = 0
+    """The end of the numbers."""
+    rate_share: NotNegative | None = None
+    """The script's present learning rate, divided by the one with which it created the optimizer."""
+
+
+class StepsGranted(Message):
+    """Broker -> worker: the numbers from `first` to before `end`. None are left if the two are equal."""
+
+    tag = 67
+    first: Count
+    end: Count
+    peer_rate_share: NotNegative | None = None
+    """The newest `rate_share` of a request, unless it was this worker's."""
+
+
 class Report(Message):
     """Evaluator or worker -> broker: a metric of the global parameters at these versions. Answered by DONE."""
 
@@ -1800,7 +1836,8 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Chunk, Credit, Fetch,
         AskVersion, VersionReply, AskHeads, Heads, AskHistory, History,
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
-        Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon, RaiseBudget, ChangeRate,
+        Shards, ShardsLeased, AskSteps, StepsGranted,
+        Report, Done, AskStatus, Status, Pardon, RaiseBudget, ChangeRate,
         Hint, Error, Finish, LowerBudget, OtherRelease,
         Receipt, RelayBeat, RelayAlive,
     )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from isles.proto.messages import AskHeads, Channel, Hello, Role, Shards
+from isles.proto.messages import AskHeads, Channel, Hello, Role, Shards, StepsGranted
 
 
 class Owner(NamedTuple):
@@ -47,6 +47,8 @@ class Session:
     has_left: bool = False
     last_shards: Shards | None = None
     """Its last SHARDS request that stated a shard count."""
+    last_steps: tuple[int, StepsGranted] | None = None
+    """The `serial` of its last ASK_STEPS, with the answer."""
     last_news: AskHeads | None = None
     """An evaluator's last ASK_HEADS."""
     closed_ports: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Client lifecycle handlers: HELLO, INIT, PROGRESS, SHARDS and LEAVE. Pure."""
+"""Client lifecycle handlers: HELLO, INIT, PROGRESS, SHARDS, ASK_STEPS and LEAVE. Pure."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from isles.brokers.base.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.status import count_repeats
+from isles.brokers.core.step_counter import StepCounter
 from isles.brokers.monitoring.refusals import Client
 from isles.brokers.routing.budget import count_reported_work
 from isles.brokers.routing.fleet import renew_plan, review_fleet
@@ -24,6 +25,7 @@ from isles.brokers.routing.state import State
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.messages import (
     Alive,
+    AskSteps,
     Done,
     Error,
     Fenced,
@@ -321,6 +323,8 @@ def handle_leave(state: State, session: Session, arrival: MessageArrived, messag
         state.membership.leave(session.id)
         if message.untrained:
             state.membership.shards.take_back(session.id, message.untrained)
+        if message.unused_steps:
+            StepCounter(state.index).give_back(message.unused_steps)
     if session.role == "outer":
         state.leases.release(session.id, session.incarnation)
     if session.role == "relay":
@@ -342,6 +346,15 @@ def handle_shards(state: State, session: Session, arrival: MessageArrived, messa
     logged = log("debug" if message.num_shards else "info", "shards.leased", learner=session.id, num_shards=len(held))
     first = state.membership.shards.first_sample(message.data_sample) if message.data_sample else {}
     return [*reply(arrival, ShardsLeased(shards=held, first_sample=first)), logged]
+
+
+def handle_ask_steps(state: State, session: Session, arrival: MessageArrived, message: AskSteps) -> list[Instruction]:
+    """Handle ASK_STEPS: give out the next block of step numbers."""
+    assert state.record is not None
+    if session.last_steps is None or session.last_steps[0] < message.serial:  # otherwise it is a retransmission
+        granted = StepCounter(state.index).take(message, session.incarnation, len(state.record.rollbacks))
+        session.last_steps = message.serial, granted
+    return reply(arrival, session.last_steps[1])
 
 
 def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:

@@ -20,6 +20,7 @@ from isles.proto.auth.proofs import decay_words, offer_words
 from isles.proto.messages import (
     AskHeads,
     AskHistory,
+    AskSteps,
     AskVersion,
     Error,
     Fenced,
@@ -38,7 +39,7 @@ from isles.proto.messages import (
 from isles.proto.run.ids import ContributionId
 
 PROXIED_MESSAGES: Final[frozenset[type[Message]]] = frozenset(
-    {Init, Progress, Leave, Shards, AskVersion, AskHeads, AskHistory, Report}
+    {Init, Progress, Leave, Shards, AskSteps, AskVersion, AskHeads, AskHistory, Report}
 )
 """Messages that a relay may proxy in a client's session. Payload transfers use the relay's own session, and PARDON
 must be sent directly to the home broker.

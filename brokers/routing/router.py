@@ -43,7 +43,14 @@ from isles.brokers.core.status import BYTES_DOWN_COUNTER
 from isles.brokers.routing.budget import handle_change_rate, handle_finish, handle_lower_budget, handle_raise_budget
 from isles.brokers.routing.download import chunk_read, handle_credit, handle_fetch, read_failed
 from isles.brokers.routing.fleet import REVIEW_SECONDS, review_fleet
-from isles.brokers.routing.join import handle_hello, handle_init, handle_leave, handle_progress, handle_shards
+from isles.brokers.routing.join import (
+    handle_ask_steps,
+    handle_hello,
+    handle_init,
+    handle_leave,
+    handle_progress,
+    handle_shards,
+)
 from isles.brokers.routing.outer import handle_checkpoint, handle_commit, handle_lease, handle_list, handle_settle
 from isles.brokers.routing.quarantine import (
     BLOCKED_MESSAGES,
@@ -77,6 +84,7 @@ from isles.proto.messages import (
     AskHeads,
     AskHistory,
     AskStatus,
+    AskSteps,
     AskVersion,
     ChangeRate,
     Channel,
@@ -136,6 +144,7 @@ HANDLERS: Final[dict[type[Message], Handler]] = {
     Progress: Handler(_CLIENT, handle_progress, needs_run=False),
     Leave: Handler(_CLIENT | _RELAY, handle_leave, needs_run=False),
     Shards: Handler(_WORKER, handle_shards, needs_run=False),
+    AskSteps: Handler(_WORKER, handle_ask_steps),
     Offer: Handler(_WORKER | _RELAY, handle_offer),
     Upload: Handler(_STARTER | _OUTER | _RELAY, handle_upload, needs_run=False),
     Chunk: Handler(_STARTER | _OUTER | _RELAY, handle_chunk, Channel.BULK, needs_run=False),

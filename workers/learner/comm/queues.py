@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from isles.proto.errors import UsageError
-from isles.proto.messages import Report, ShardGroup
+from isles.proto.messages import AskSteps, Report, ShardGroup
 from isles.proto.run.ids import ContributionId
 from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.devices.fork_safety import abandon_after_fork
@@ -162,4 +162,6 @@ class LeaveRun:
     """Send the final counters and LEAVE, then stop."""
 
 
-Command = Encode | DropPayload | FetchVersion | RequestShards | ReportProgress | SendReport | PollRun | LeaveRun
+Command = (
+    Encode | DropPayload | FetchVersion | RequestShards | AskSteps | ReportProgress | SendReport | PollRun | LeaveRun
+)

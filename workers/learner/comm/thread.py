@@ -36,6 +36,7 @@ from isles.proto.messages import (
     Accepted,
     Alive,
     AskHeads,
+    AskSteps,
     Contribution,
     Done,
     Error,
@@ -53,6 +54,7 @@ from isles.proto.messages import (
     Row,
     Shards,
     ShardsLeased,
+    StepsGranted,
     Welcome,
 )
 from isles.proto.observability.logs import Logger
@@ -151,6 +153,10 @@ class CommThread:
         """The last request whose answer is in `shards`."""
         self.untrained: dict[int, tuple[int, int]] = {}
         """The field of LEAVE. Set by the training thread before `stop`."""
+        self.step_block: tuple[int, StepsGranted] | None = None
+        """The `serial` of the last ASK_STEPS that was answered, with the answer."""
+        self.unused_steps: tuple[int, int, int] = 0, 0, 0
+        """The `serial` of the block that the loop is in, and its rest. Set by the training thread."""
         self.is_validating = False
         """Set by the training thread while it validates the global model."""
         self.unanswered_report: Report | None = None
@@ -306,6 +312,8 @@ class CommThread:
                     self._shard_request = command
                     self._returning.update(command.returned)
                     self._ask_shards()
+                case AskSteps():
+                    self._connection.ask(command)
                 case ReportProgress():
                     self._report()
                 case SendReport():
@@ -316,7 +324,14 @@ class CommThread:
                     self._ask_heads()
                 case LeaveRun():
                     self._report()
-                    self._connection.ask(Leave(untrained=self.untrained))
+                    self._connection.ask(Leave(untrained=self.untrained, unused_steps=self._unused_blocks()))
+
+    def _unused_blocks(self) -> tuple[tuple[int, int], ...]:
+        serial, first, end = self.unused_steps
+        blocks = [(first, end)]
+        if self.step_block is not None and self.step_block[0] > serial:
+            blocks.append((self.step_block[1].first, self.step_block[1].end))
+        return tuple(block for block in blocks if block[0] < block[1])
 
     # ---------------------------------------------------------------------------------------------------- contributing
 
@@ -443,22 +458,28 @@ class CommThread:
                 self.watch.see_heads(reply, self._clock.now())
                 self._compare(reply.heads, reply.rows)
             case Shards(), ShardsLeased():
-                if ask.data_sample:
-                    self.data_sample, self.first_sample = {}, reply.first_sample
-                self._returning = {
-                    shard: cursor for shard, cursor in self._returning.items() if ask.returned.get(shard) != cursor
-                }
-                self._set_shards(reply.shards)
+                self._handle_shards(ask, reply)
+            case AskSteps(), StepsGranted():
+                self.step_block = ask.serial, reply
                 self._unanswered_since, self.is_connected = None, True
-                request = self._shard_request
-                if not self._returning and (ask.num_wanted, ask.groups) == (request.num_wanted, request.groups):
-                    self.answered_request = request
             case Progress(), Alive():
                 self._handle_alive(ask, reply)
             case Leave(), Done():
                 self._is_stopping = True
             case _, Error():
                 self._log.warning("message.refused", code=reply.code, text=reply.text)
+
+    def _handle_shards(self, ask: Shards, reply: ShardsLeased) -> None:
+        if ask.data_sample:
+            self.data_sample, self.first_sample = {}, reply.first_sample
+        self._returning = {
+            shard: cursor for shard, cursor in self._returning.items() if ask.returned.get(shard) != cursor
+        }
+        self._set_shards(reply.shards)
+        self._unanswered_since, self.is_connected = None, True
+        request = self._shard_request
+        if not self._returning and (ask.num_wanted, ask.groups) == (request.num_wanted, request.groups):
+            self.answered_request = request
 
     def _handle_alive(self, report: Progress, alive: Alive) -> None:
         if alive.same_batches_as:
