@@ -21,12 +21,17 @@ DATA_SEEDS: Final = 1 << 32
 """Limit of `Learner.data_seed`. `numpy.random.seed` takes no larger one."""
 
 
+def device_generator(model: nn.Module) -> tuple[torch.Tensor, int] | None:
+    """Return the state and the seed of the default generator of the model's device. None on the CPU."""
+    device = next((parameter.device for parameter in model.parameters() if not parameter.is_cpu), None)
+    if device is None or not hasattr(backend := torch.get_device_module(device), "get_rng_state"):
+        return None
+    return backend.get_rng_state(device), backend.initial_seed() if hasattr(backend, "initial_seed") else 0
+
+
 def generator_digest(model: nn.Module) -> str:
     """Hash the states of torch's default generators, for the CPU and for the model's device."""
-    states = [torch.get_rng_state()]
-    device = next((parameter.device for parameter in model.parameters() if not parameter.is_cpu), None)
-    if device is not None and hasattr(backend := torch.get_device_module(device), "get_rng_state"):
-        states.append(backend.get_rng_state(device))
+    states = [torch.get_rng_state(), *(device_generator(model) or ())[:1]]
     return digest_of(b"".join(state.numpy().tobytes() for state in states))
 
 

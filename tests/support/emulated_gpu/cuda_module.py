@@ -104,6 +104,7 @@ REPLACEMENTS = {
     "set_per_process_memory_fraction": _limit,
     "manual_seed": lambda *_, **__: None,
     "manual_seed_all": lambda *_, **__: None,
+    "initial_seed": torch.initial_seed,
     "get_rng_state": lambda device=None: torch.get_rng_state(),
     "set_rng_state": lambda state, device=None: torch.set_rng_state(state),
 }
