@@ -45,7 +45,7 @@ from isles.workers.learner.environment import (
     resolve_connection,
     worker_settings,
 )
-from isles.workers.learner.identity import new_incarnation
+from isles.workers.learner.identity import learner_seed, new_incarnation
 from isles.workers.learner.loader_signals import protect_loader_workers
 from isles.workers.learner.loop.generators import ScriptGenerators
 from isles.workers.learner.loop.loader_hooks import LoaderHooks
@@ -93,7 +93,8 @@ class Learner:
 
     Joining gives each worker its own random numbers, so that copies of a seeded script train on different batches. It
     reseeds torch, NumPy and `random`, and reshuffles each `DataLoader` that has a seed of its own. Make what must be
-    equal on all workers, such as a validation split, before that. A worker whose batches still equal another's stops.
+    equal on all workers, such as a validation split, before that. A worker stops if its batches still equal
+    another's, if it has split the same rows differently, or if it orders a set under another `PYTHONHASHSEED`.
 
     Unless the script handles SIGTERM or SIGINT itself, the next `step` submits the remaining work, writes a checkpoint,
     and exits with 143 or 130. That stops every learner of the process, on any thread. If no step ends within 45 s of
@@ -826,7 +827,8 @@ class Learner:
         start = f"{self.name} {self._session.view.data_seed if is_private else rounds}"
         derive = partial(script_seed, record, start, self.num_steps, is_private=is_private)
         seed = ScriptGenerators(self._options.model, self.broadcast).reseed(derive, self.data_rank)
-        self._loader_hooks.start(state, seed % DATA_SEEDS, self.data_world_size)
+        lasting_seed = learner_seed(record.seed, self.name, 0)
+        self._loader_hooks.start(state, seed % DATA_SEEDS, lasting_seed % DATA_SEEDS, self.data_world_size)
 
     def _follow_run(self) -> None:
         """Set the rates of the next step, or leave because of a signal or a lost broker."""

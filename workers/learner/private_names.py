@@ -28,6 +28,7 @@ GLOBALS: Final = {
     "FakeTensorMode": "torch._subclasses.fake_tensor:FakeTensorMode",
     "TorchDispatchMode": "torch.utils._python_dispatch:TorchDispatchMode",
     "TorchDynamoException": "torch._dynamo.exc:TorchDynamoException",
+    "begin_loader_pass": "torch.utils.data.dataloader:_BaseDataLoaderIter.__init__",
     "default_store": "torch.distributed.distributed_c10d:_get_default_store",
     "disabled_torch_function": "torch._C:_disabled_torch_function_impl",
     "foreach_add": "torch:_foreach_add_",
@@ -36,11 +37,12 @@ GLOBALS: Final = {
     "foreach_mul": "torch:_foreach_mul_",
     "foreach_sub": "torch:_foreach_sub_",
     "is_fake": "torch._subclasses.fake_tensor:is_fake",
-    "LoaderIterator": "torch.utils.data.dataloader:_BaseDataLoaderIter",
     "loader_worker_loop": "torch.utils.data._utils.worker:_worker_loop",
     "make_subclass": "torch:Tensor._make_subclass",
+    "next_loader_batch": "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__",
     "patch_dynamo_config": "torch._dynamo.config:patch",
     "register_load_hook": "torch.nn:Module._register_load_state_dict_pre_hook",
+    "repeat_loader_pass": "torch.utils.data.dataloader:_BaseDataLoaderIter._reset",
     "set_allocator_settings": "torch._C:_accelerator_setAllocatorSettings",
     "set_cuda_allocator_settings": "torch.cuda.memory:_set_allocator_settings",
     "set_dynamo_lru_cache": "torch._C:_dynamo.eval_frame._set_lru_cache",
@@ -77,7 +79,6 @@ MEMBERS: Final = {
     "gloo_devices_of": "torch:options._devices",
     "index_sampler_of": "torch:_index_sampler",
     "local_tensor_of": "torch:_local_tensor",
-    "reset_of": "torch:_reset",
     "schema_of": "torch:_schema",
     "version_counter_of": "torch:_version",
     "encode_plus_of": "transformers:_encode_plus",
@@ -154,10 +155,11 @@ def fsdp_groups_of(module: object) -> list[Any]:
 
 
 def replace(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Make the library call `function` instead of one of its module-level functions in `GLOBALS`. Return the latter."""
+    """Make the library call `function` instead of one of its functions or methods in `GLOBALS`. Return the latter."""
     former: Callable[..., Any] = __getattr__(name)
     module, path = GLOBALS[name].split(":")
-    setattr(import_module(module), path, function)
+    *owners, attribute = path.split(".")
+    setattr(reduce(getattr, owners, import_module(module)), attribute, function)
     return former
 
 

@@ -7,8 +7,10 @@ import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, random_split
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from isles.proto.errors import SameBatchesError
+from isles.workers.learner import private_names
 from isles.workers.learner.checks.batch_watch import WATCHED_BATCHES
 from support.wait import until
 
@@ -41,9 +43,9 @@ def all_differ(*results):
 
 @pytest.mark.parametrize("private_data", [False, True])
 def test_copies_of_a_seeded_script_and_a_restart_draw_other_numbers(make_cluster, private_data):
-    cluster, iterate = make_cluster(), DataLoader.__iter__
+    cluster, iterate = make_cluster(), private_names.begin_loader_pass
     assert all_differ(*(draws(cluster, name, steps=4, private_data=private_data) for name in "aba"))
-    assert DataLoader.__iter__ is iterate
+    assert private_names.begin_loader_pass is iterate
 
 
 def test_a_seeded_script_repeats_and_an_unseeded_one_does_not(cluster):
@@ -89,9 +91,47 @@ def test_a_seed_after_the_start_changes_neither_an_evaluation_nor_who_draws_whic
     assert len(set(map(tuple, orders))) == 4
 
 
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1, "persistent_workers": True}])
+def test_a_generator_that_is_seeded_for_each_epoch_gives_each_worker_its_own_orders(cluster, options):
+    orders = set()
+    for name in "ab":
+        generator = torch.Generator()
+        loader = DataLoader(ROWS, 100, shuffle=True, generator=generator, **options)
+        with cluster.make(name):
+            for epoch in range(3):
+                generator.manual_seed(epoch)
+                orders.add(tuple(torch.cat(list(loader)).tolist()))
+    assert len(orders) == 6
+
+
+class ResumableLoader(DataLoader):
+    """Like torchdata's, it has its own `__iter__`, and restores a position once the iterator exists."""
+
+    position = 0
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+    def __iter__(self):
+        return itertools.islice(self._get_iterator(), self.position, None)
+
+
+def test_a_resumable_loader_has_each_workers_own_order_and_continues_it_after_a_restart(cluster):
+    def order(name, position=0):
+        loader = ResumableLoader(ROWS, 10, sampler=DistributedSampler(ROWS, 1, 0))
+        loader.load_state_dict({"position": position})
+        with cluster.make(name) as toy:
+            toy.train(4)
+            return torch.cat(list(loader)).tolist()
+
+    first = order("a")
+    assert order("b") != first
+    assert order("a", position=3) == first[30:]
+
+
 def test_torch_is_restored_after_the_last_learner_even_after_an_error(cluster):
     def functions():
-        return DataLoader.__iter__, torch.utils.data.dataset.randperm
+        return private_names.begin_loader_pass, private_names.repeat_loader_pass, torch.utils.data.dataset.randperm
 
     before = functions()
     with cluster.make("a") as first, pytest.raises(KeyError), cluster.make("b"):  # noqa: PT012 - the error leaves it
@@ -102,12 +142,12 @@ def test_torch_is_restored_after_the_last_learner_even_after_an_error(cluster):
 
 
 def test_another_library_may_wrap_the_loaders_during_a_run(cluster, monkeypatch):
-    monkeypatch.setattr(DataLoader, "__iter__", DataLoader.__iter__)
+    monkeypatch.setattr(_BaseDataLoaderIter, "__init__", _BaseDataLoaderIter.__init__)
     with cluster.make():
-        inner = DataLoader.__iter__
-        DataLoader.__iter__ = wrapper = lambda loader: inner(loader)  # noqa: PLW0108 - it must be another function
-    assert DataLoader.__iter__ is wrapper
-    DataLoader.__iter__ = inner
+        inner = _BaseDataLoaderIter.__init__
+        _BaseDataLoaderIter.__init__ = wrapper = lambda *arguments: inner(*arguments)  # noqa: PLW0108 - another function
+    assert _BaseDataLoaderIter.__init__ is wrapper
+    _BaseDataLoaderIter.__init__ = inner
     assert all_differ(draws(cluster, "a"), draws(cluster, "b"))
 
 

@@ -11,21 +11,22 @@ import torch
 from isles.workers.learner.seeding import DATA_SEEDS
 
 
-def reshuffle(loader: Any, seed: int, num_ranks: int) -> bool:
+def reshuffle(loader: Any, seed: int, num_ranks: int, shifted: set[int] | None = None) -> bool:
     """Reseed the loader's samplers for its next pass, and return whether that changes its order.
 
     `seed` is the same on all ranks. It is added to the samplers' own seeds, so ranks that shared an order still do.
+    `shifted` collects the sums. Pass the same set before each pass, to change only what the script has seeded anew.
     """
+    shifted = set() if shifted is None else shifted
     samplers = list({id(one): one for one in _samplers(loader)}.values())
     if any(hasattr(one, "sample_rate") for one in samplers):
         return True  # Poisson sampling has no order, and Opacus's guarantee rests on its generator
     if any(getattr(one, "num_replicas", 1) > num_ranks for one in samplers):
         return False  # the common seed divides the data among learners
     shares_order = hasattr(loader, "base_dataloader")  # Accelerate deals out the batches of one order to the ranks
-    reseeded = [one for one in samplers if getattr(one, "shuffle", True) and _reseed(one, seed, shares_order)]
-    generator = getattr(loader, "generator", None)  # seeds its workers
-    if generator is not None and all(getattr(one, "generator", None) is not generator for one in reseeded):
-        _shift(generator, seed)
+    reseeded = [one for one in samplers if getattr(one, "shuffle", True) and _reseed(one, seed, shifted, shares_order)]
+    if (generator := getattr(loader, "generator", None)) is not None:  # seeds its workers
+        _shift_generator(generator, seed, shifted)
     return bool(reseeded)
 
 
@@ -46,22 +47,29 @@ def _samplers(owner: Any) -> Iterator[Any]:
             yield from _samplers(sampler)
 
 
-def _shift(generator: torch.Generator, seed: int) -> None:
-    if generator is not torch.default_generator:  # which the learner reseeds
-        generator.manual_seed((generator.initial_seed() + seed) % DATA_SEEDS)
+def _shift(own: int, seed: int, shifted: set[int]) -> int:
+    if own not in shifted:
+        shifted.add(own := (own + seed) % DATA_SEEDS)
+    return own
 
 
-def _reseed(sampler: Any, seed: int, shares_order: bool) -> bool:
+def _shift_generator(generator: torch.Generator, seed: int, shifted: set[int]) -> None:
+    own = generator.initial_seed()
+    if generator is not torch.default_generator and own not in shifted:  # the learner reseeds the default one
+        generator.manual_seed(_shift(own, seed, shifted))
+
+
+def _reseed(sampler: Any, seed: int, shifted: set[int], shares_order: bool) -> bool:
     """Change the sources of randomness that torch's samplers and their imitations have. Return whether it has any."""
     fields = getattr(sampler, "__dict__", {})
     if "initial_seed" in fields:  # Accelerate copies it from torch's seed, which an earlier `train()` has changed
         fields["initial_seed"] = seed
     if has_seed := isinstance(fields.get("seed"), int):
-        fields["seed"] = (fields["seed"] + seed) % DATA_SEEDS
+        fields["seed"] = _shift(fields["seed"], seed, shifted)
     if "generator" not in fields:
         return has_seed and hasattr(sampler, "set_epoch")  # otherwise only its constructor may have read the seed
     if isinstance(generator := fields["generator"], torch.Generator):
-        _shift(generator, seed)
+        _shift_generator(generator, seed, shifted)
     elif generator is None and shares_order:  # torch's default generator differs between ranks, and after resuming
-        fields["generator"] = torch.Generator(torch.get_default_device()).manual_seed(seed)
+        fields["generator"] = torch.Generator(torch.get_default_device()).manual_seed(_shift(0, seed, shifted))
     return isinstance(generator, torch.Generator | None)

@@ -29,6 +29,17 @@ def test_the_order_follows_the_seed(make):
     assert order(make(), 5) == order(make(), 5) != order(make(), 6)
 
 
+def test_later_passes_change_only_a_seed_that_the_script_has_set_again():
+    generator, sampler, shifted = seeded(), DistributedSampler(ROWS, 1, 0, seed=100), set()
+    loader = DataLoader(ROWS, sampler=sampler, generator=generator)
+    reshuffle(loader, 5, 1, shifted)
+    list(loader)
+    state, sampler.seed = generator.get_state(), 200
+    reshuffle(loader, 5, 1, shifted)
+    assert (sampler.seed, generator.initial_seed()) == (205, 6)
+    assert torch.equal(generator.get_state(), state)
+
+
 def test_ranks_still_divide_the_rows():
     assert sorted(row for rank in (0, 1) for row in order(DistributedSampler(ROWS, 2, rank), 5, 2)) == list(ROWS)
 
