@@ -54,6 +54,8 @@ RUN case "$TORCH_SOURCE" in \
 
 # In an image that builds on this one, `pip` must belong to the Python that runs.
 RUN /srv/isles/bin/python -m ensurepip --default-pip
+# A script's requirements, such as torchvision, come from the same source. The image gets no password.
+RUN echo "$TORCH_SOURCE" | sed 's|//[^/]*@|//|' > /srv/isles/torch-source
 
 FROM python AS process
 RUN useradd --system --uid 10001 --create-home --shell /usr/sbin/nologin isles \

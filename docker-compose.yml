@@ -109,6 +109,20 @@ x-input: &input
   target: /input
   read_only: true
 
+x-data: &data
+  type: bind
+  source: ${DATA_DIR:-/dev/null}
+  target: /dataset
+  read_only: true
+
+# `keys` points the link /masks/data to the host's path of DATA_DIR, so that a script's config may name that path.
+x-data-in-place: &data-in-place
+  <<: *data
+  target: /masks/data
+
+# A script's working directory is in this volume, at the path at which `prepare` installs its editable packages.
+x-script: &script checkpoints:/checkpoints
+
 # These two hide a .env in INPUT_DIR, to which `keys` points the link /masks/env.
 x-masks: &masks masks:/masks
 x-mask: &mask /dev/null:/masks/env:ro
@@ -155,6 +169,10 @@ x-keys-environment: &keys-environment
   <<: *worker-environment
   HF_TOKEN: ""
   FLAGS: ${FLAGS:-}
+  RESULT_DIR: ${RESULT_DIR:-./results}
+  HOST_DATA_DIR: ${DATA_DIR:-} # with the next two, it tells which links in INPUT_DIR lead into DATA_DIR
+  HOST_HOME: ${HOME:-}
+  HOST_PWD: ${PWD:-}
 
 # For `keys`, which reads .env. Under SELinux, `z` labels the clone for all containers. Another INPUT_DIR keeps its labels.
 x-project: &project .:/project:ro,z
@@ -183,7 +201,6 @@ services:
     environment:
       <<: *keys-environment
       COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
-      RESULT_DIR: ${RESULT_DIR:-./results}
       REPLICAS: ${US:-1} ${EU:-1} ${ASIA:-0} ${AU:-0} # only here, so that a new count replaces no running worker
       REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-} au=${AU:-}
       ISLES_BROKER__HEALTH_PORT: &health-port "7799" # here too, so that FLAGS may override it
@@ -207,6 +224,7 @@ services:
       - checkpoints:/checkpoints # names the clone that owns the run
       - *project
       - *input
+      - *data
       - *masks
       - *progress
       - *results
@@ -219,7 +237,7 @@ services:
       COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
       NEXT_RUN: ${NEXT_RUN:-}
     volumes: ["store:/data", "checkpoints:/checkpoints", "keys-prepare:/keys:ro", "cache:/cache", "results:/saved",
-              *progress, *results, *input, *masks, *mask]
+              *progress, *results, *input, *data, *masks, *mask]
     depends_on:
       keys:
         condition: service_completed_successfully
@@ -336,7 +354,8 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-us.key
       ISLES_WORKER__REGION: us
-    volumes: ["checkpoints:/data", "keys-worker-us:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "keys-worker-us:/keys:ro", "cache:/cache", *script,
+              *progress, *results, *input, *data, *masks, *mask, *data-in-place]
 
   worker-eu:
     <<: *worker
@@ -350,7 +369,8 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-eu.key
       ISLES_WORKER__REGION: eu
-    volumes: ["checkpoints:/data", "keys-worker-eu:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "keys-worker-eu:/keys:ro", "cache:/cache", *script,
+              *progress, *results, *input, *data, *masks, *mask, *data-in-place]
 
   worker-asia:
     <<: *worker
@@ -364,7 +384,8 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-asia.key
       ISLES_WORKER__REGION: asia
-    volumes: ["checkpoints:/data", "keys-worker-asia:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "keys-worker-asia:/keys:ro", "cache:/cache", *script,
+              *progress, *results, *input, *data, *masks, *mask, *data-in-place]
 
   worker-au:
     <<: *worker
@@ -378,7 +399,8 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-au.key
       ISLES_WORKER__REGION: au
-    volumes: ["checkpoints:/data", "keys-worker-au:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "keys-worker-au:/keys:ro", "cache:/cache", *script,
+              *progress, *results, *input, *data, *masks, *mask, *data-in-place]
 
   evaluator:
     <<: *compute
@@ -391,7 +413,7 @@ services:
       ISLES_EVALUATOR__SAVE_EVERY: ${SAVE_EVERY:-}
       ISLES_EVALUATOR__SAVE_DIR: /data/models
       ISLES_OPERATOR__KEY: /keys/evaluator.key # for `docker compose run evaluator export`
-    volumes: ["results:/data", "keys-evaluator:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
+    volumes: ["results:/data", "keys-evaluator:/keys:ro", "cache:/cache", *progress, *input, *data, *masks, *mask]
     mem_limit: ${WORKER_MEMORY:-0}
     restart: unless-stopped
 
@@ -400,7 +422,8 @@ services:
     command: [follow, --stay, --output, /results, --broker, "tcp://broker:7700"]
     environment:
       <<: [*task-environment, *result-environment]
-    volumes: ["results:/data:ro", "keys-follower:/keys:ro", "cache:/cache", *progress, *results, *input, *masks, *mask]
+    volumes: ["results:/data:ro", "keys-follower:/keys:ro", "cache:/cache",
+              *progress, *results, *input, *data, *masks, *mask]
     mem_limit: ${WORKER_MEMORY:-0} # the export loads the model
     restart: unless-stopped # it stays after the end, since a larger budget or a rollback reopens the run
 
@@ -426,7 +449,7 @@ services:
     profiles: [wait] # only for `docker compose run --rm wait`
     command: [wait, --output, /results, --broker, "tcp://broker:7700"]
     environment: *result-environment
-    volumes: ["results:/data:ro", "keys-follower:/keys:ro", *results]
+    volumes: ["results:/data:ro", "keys-follower:/keys:ro", *script, *results]
     depends_on: [] # so that it replaces no running container
     healthcheck: {disable: true}
     mem_limit: 512m
@@ -482,7 +505,7 @@ services:
     environment:
       <<: *keys-environment
       ISLES_WORKER__AWAIT_RUN: "true" # as for the workers, so that FLAGS may override it
-    volumes: [*project, *progress, *input, *masks]
+    volumes: [*project, *progress, *results, *input, *data, *masks]
 
   relay:
     <<: *relay
@@ -497,7 +520,8 @@ services:
     environment:
       <<: *worker-environment
       ISLES_WORKER__INVITE: /keys/worker.key
-    volumes: ["checkpoints:/data", "cache:/cache", *progress, *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "cache:/cache", *script,
+              *progress, *results, *input, *data, *masks, *mask, *data-in-place]
 
 networks:
   isles:

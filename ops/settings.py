@@ -119,7 +119,8 @@ class UpSettings(BaseModel):
         default="", description="requirements file with further packages for the hosts"
     )
     forward_env: Annotated[Text, Trait.NEEDS_HOSTS] = Field(
-        default="", description="names of variables, such as HF_TOKEN, to pass to the workers on the hosts"
+        default="",
+        description="names of variables, such as HF_TOKEN, for the workers on the hosts, or a script under Compose",
     )
     torch_source: Annotated[Text, Trait.PATH, Trait.NEEDS_HOSTS] = Field(
         default="",

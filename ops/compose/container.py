@@ -27,7 +27,16 @@ import click
 
 from isles.ops import advice
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
-from isles.ops.compose.inputs import PATH_SETTINGS, PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
+from isles.ops.compose.inputs import (
+    PATH_SETTINGS,
+    PLACE,
+    SELINUX_REMEDY,
+    USER,
+    as_user,
+    check_data_dir,
+    check_local,
+    inputs_of,
+)
 from isles.ops.compose.owner import Clone, compose_command, project_name
 from isles.ops.compose.share import FILE_NAME, Script, Setting, Share
 from isles.ops.processes import container_log, foreground
@@ -52,7 +61,9 @@ from isles.workers.learner.settings import (
 )
 
 if TYPE_CHECKING:
+    from isles.ops.compose.flags import Flags
     from isles.ops.compose.region import Region
+    from isles.ops.compose.script_files import ScriptFiles
 
 ROOT: Final = advice.container_root()
 KEYS_DIR: Final = ROOT / "keys"
@@ -70,6 +81,12 @@ OWNER_FILE: Final = ROOT / "checkpoints/_owner.json"
 """In the services `keys` and `prepare`: the clone whose run the volumes hold."""
 INPUT_DIR: Final = ROOT / "input"
 """Mount point of the host folder with local models, data and tasks."""
+DATA_DIR: Final = ROOT / "dataset"
+"""Mount point of the host's DATA_DIR, or else of /dev/null."""
+INPUT_VIEW: Final = ROOT / "masks/input"
+"""The input folder, in which the links into DATA_DIR work. The service `keys` writes it."""
+DATA_PLACE: Final = ROOT / "masks/data"
+"""The link on which the compose file mounts DATA_DIR for the workers once more."""
 SLOTS_DIR: Final = ROOT / "data/_slots"
 """In the checkpoint volume, which all workers share. No learner ID starts with an underscore."""
 ANY_GPU: Final = "auto"
@@ -80,7 +97,7 @@ MODELS_DIR: Final = ROOT / "data/models"
 """The evaluator's models, which the follower mounts at the same path."""
 SAVED_DIR: Final = ROOT / "saved"
 """In the service `prepare`: the evaluator's volume."""
-SCRIPT_DIR: Final = ROOT / "data/_script"
+SCRIPT_DIR: Final = ROOT / "checkpoints/_script"
 """In the checkpoint volume: what the scripts of a machine share, such as their working directory."""
 ENVIRONMENTS_DIR: Final = ROOT / "cache/environments"
 FINISHED_FILE: Final = ROOT / "tmp/run-finished"
@@ -129,7 +146,7 @@ class Slots:
 def main(arguments: Sequence[str]) -> int:
     """Run the isles command in `arguments` and return the container's exit code."""
     with suppress(OSError):  # the demo and Hub names need no readable input folder
-        os.chdir(INPUT_DIR)
+        os.chdir(_input_folder())
     command = arguments[0] if arguments else ""
     if command == "keys" and "REGIONS" in os.environ:
         return _check_start("keys", lambda: _logging_errors("keys", _deliver_flags) or run(arguments))
@@ -144,6 +161,17 @@ def main(arguments: Sequence[str]) -> int:
 
         serve(foreground.socket_path())
     return _run_with_share(command, arguments)
+
+
+def _input_folder() -> Path:
+    return INPUT_VIEW if os.path.isdir(INPUT_VIEW) else INPUT_DIR
+
+
+def _script_files() -> ScriptFiles:
+    from isles.ops.compose.mirror import WorkingDirectory
+    from isles.ops.compose.script_files import ScriptFiles
+
+    return ScriptFiles(WorkingDirectory(INPUT_DIR, SCRIPT_DIR, _input_folder()), RESULT_DIR)
 
 
 def _run_with_share(command: str, arguments: Sequence[str]) -> int:
@@ -200,7 +228,7 @@ def _run_with_inputs(arguments: Sequence[str], share: Share) -> int:
         return _logging_errors("worker", partial(_run_script, share, share.script))
     declare(DataUse.AS_RUN)
     try:
-        check_local(inputs_of(os.environ), INPUT_DIR)
+        check_local(inputs_of(os.environ), _input_folder())
     except UsageError as error:
         click.echo(f"isles: {error}", err=True)
         return EXIT_USAGE
@@ -213,19 +241,21 @@ def _run_with_inputs(arguments: Sequence[str], share: Share) -> int:
 
 
 def _run_script(share: Share, script: Script, logger: Logger) -> None:
-    from isles.ops.compose.mirror import mirror
+    from isles.ops.compose.project import entered
     from isles.ops.compose.requirements import install
     from isles.ops.compose.script import await_run, execute
 
     with _worker_slot(share):
-        if script.requirements:
-            programs = install(script.requirements, ENVIRONMENTS_DIR, logger) / "bin"
-            os.environ["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
+        files = _script_files()
+        if script.requirements:  # while a region waits for home
+            install(script.requirements, ENVIRONMENTS_DIR, files.work, logger)
+        if DATA_DIR.is_dir():
+            os.environ["DATA_DIR"] = str(DATA_DIR)
         SCRIPT_DIR.mkdir(exist_ok=True)
         start = str((KEYS_DIR / FILE_NAME).stat().st_mtime_ns)
         if share.is_home or await_run(SCRIPT_DIR / "last-run", start, logger):
-            os.chdir(mirror(INPUT_DIR, SCRIPT_DIR))
-            execute(script.command)
+            with entered(script, files, ENVIRONMENTS_DIR, logger):
+                execute(script.command)
 
 
 def _script_version() -> str:
@@ -239,10 +269,16 @@ def _supervise(arguments: Sequence[str], share: Share) -> int:
     Every `docker compose up` runs the service `keys`, and a reboot does not. So a new share asks for another try.
     """
     from isles.ops.cli.supervise import supervisor_of
+    from isles.ops.compose.results import SHARED_UMASK
 
     os.environ[SUPERVISED_VARIABLE] = "1"
     supervisor = supervisor_of([*CONTAINER_ENTRY, *arguments], _script_version if share.script else None)
-    code = supervisor.run(holds=True, is_container=True, retry_file=KEYS_DIR / FILE_NAME, finished_file=FINISHED_FILE)
+    with ExitStack() as stack:
+        if share.script is not None:
+            os.umask(SHARED_UMASK)
+            stack.enter_context(_script_files().copying(make_logger("supervisor", "worker")))
+        retry_file = KEYS_DIR / FILE_NAME
+        code = supervisor.run(holds=True, is_container=True, retry_file=retry_file, finished_file=FINISHED_FILE)
     return 0 if supervisor.is_abandoned else code
 
 
@@ -253,7 +289,19 @@ def _run_with_results(arguments: Sequence[str]) -> int:
     os.umask(SHARED_UMASK)
     host_folder, project = Path(os.environ[RESULT_VARIABLE]), project_name()
     hints = partial(ComposeHints, mount=RESULT_DIR, host_folder=host_folder, models=MODELS_DIR, project=project)
-    return run(arguments, hints)
+    code = run(arguments, hints)
+    if code == 0 and arguments[0] == "wait" and {"-h", "--help"}.isdisjoint(arguments):
+        return _logging_errors("wait", lambda _: _await_files(host_folder))
+    return code
+
+
+def _await_files(host_folder: Path) -> None:
+    """Wait for what the scripts save after their run has finished, so that `docker compose down` is then safe."""
+    if (files := _script_files()).is_running:
+        click.echo("Waiting for the script to end.", err=True)
+        files.await_scripts()
+    if folder := files.copy():
+        click.echo(f"The script's own files are in {host_folder / folder.name}.")
 
 
 def _check_start(service: str, check: Callable[[], int], *, is_region: bool = False) -> int:
@@ -302,15 +350,7 @@ def _deliver_region(logger: Logger) -> None:
 
 def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
-    from isles.ops.compose.env import (
-        ENV_FILE,
-        dropped_text,
-        emptied_regions,
-        given_variables,
-        hide_file,
-        unused_variables,
-    )
-    from isles.ops.compose.flags import parse_flags
+    from isles.ops.compose.env import ENV_FILE, dropped_text, emptied_regions, given_variables, hide_file
     from isles.ops.compose.forms import forms_of
     from isles.ops.compose.results import share_folder
     from isles.workers.trainer.training.run_task import task_kind
@@ -320,11 +360,9 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     hide_file(INPUT_DIR / ENV_FILE, ENV_MASK)
     for name, text in dropped_text(PROJECT_DIR):
         logger.warning("settings.ignored", keys=[name], text=text)
-    for name, remedy in unused_variables(PROJECT_DIR).items():
-        logger.warning("settings.ignored", keys=[name], text=f"{name} in .env has no effect. {remedy}.")
     counts = dict(entry.split("=") for entry in os.environ["REGIONS"].split())
-    with shown_with(Forms(sources=given)):  # this service has no share
-        flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count or 0) for region, count in counts.items()})
+    flags = _read_flags({region: int(count or 0) for region, count in counts.items()}, given, logger)
+    _link_data(clone, logger, has_script=flags.script is not None)
     if own_region is None and flags.script is not None and not _declared_workers():
         text = "No worker here can create a script's run. Add `--set worker.await_run=false` to one region's FLAGS."
         logger.warning("run.awaited", seconds=0.0, text=text)
@@ -333,7 +371,8 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
         flags.share_of(f"worker-{own_region.invite.region}").apply(variables)
         with as_user():
             inputs = [*inputs_of(variables), *flags.script_inputs]
-            check_local(inputs, INPUT_DIR, is_thorough=True, is_built_in=task_kind(flags.config).is_built_in)
+            check_data_dir(DATA_DIR)
+            check_local(inputs, _input_folder(), is_thorough=True, is_built_in=task_kind(flags.config).is_built_in)
     shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
     emptied = {region for region, count in counts.items() if count == "0"} | emptied_regions(PROJECT_DIR)
     for folder, share in shares.items():
@@ -347,8 +386,40 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
         share.replicas = os.environ.get("REPLICAS", "")
         share.forms = forms_of(folder.name, share, given, compose)
         share.write(folder)
-    if os.geteuid() == 0 and RESULT_DIR.is_dir():
+    if os.geteuid() == 0 and RESULT_DIR.is_dir() and (own_region is None or flags.script is not None):
         share_folder(RESULT_DIR, PROJECT_DIR, USER, os.environ.get("RESULT_DIR", "RESULT_DIR"))
+
+
+def _read_flags(regions: dict[str, int], given: dict[str, str], logger: Logger) -> Flags:
+    """Parse FLAGS, add the values of `--forward-env`, and name the variables in `.env` that nothing reads."""
+    from isles.ops.compose.env import forwarded_values, unused_variables
+    from isles.ops.compose.flags import parse_flags
+
+    forwarded = None
+    try:
+        with shown_with(Forms(sources=given)):  # this service has no share
+            flags = parse_flags(os.environ.get("FLAGS", ""), regions)
+        if flags.script is not None:
+            forwarded = flags.forwarded
+            flags.script.variables = forwarded_values(PROJECT_DIR, forwarded)
+        return flags
+    finally:  # a misspelt name may be the cause of an error
+        for name, remedy in unused_variables(PROJECT_DIR, forwarded).items():
+            logger.warning("settings.ignored", keys=[name], text=f"{name} in .env has no effect. {remedy}.")
+
+
+def _link_data(clone: Clone, logger: Logger, *, has_script: bool) -> None:
+    """Write `INPUT_VIEW`. The built-in worker checks the files that it is given, and so needs no other warning."""
+    from isles.ops.compose.links import InputLinks, set_link
+
+    links = InputLinks.of(os.environ, clone.path, INPUT_DIR, DATA_DIR)
+    if (text := links.place_data(DATA_PLACE)) and has_script:
+        logger.warning("input.unreachable", text=text)
+    if not has_script and links.data is None:
+        set_link(INPUT_VIEW, links.inputs.inside)
+        return
+    for text in links.write_view(INPUT_VIEW):
+        logger.warning("input.unreachable", text=text)
 
 
 def _claim(_logger: Logger) -> None:
@@ -360,7 +431,7 @@ def _prepare(logger: Logger) -> None:
     from isles.brokers.store.places import parse_place
     from isles.ops.compose.next_run import RunVolumes
     from isles.ops.compose.prepare import prepare_next, prepare_run, read_run, stated_settings
-    from isles.ops.compose.requirements import install
+    from isles.ops.compose.requirements import install, remove_unused
     from isles.ops.compose.results import SHARED_UMASK
     from isles.ops.follow.event_command import parse_command
 
@@ -370,26 +441,28 @@ def _prepare(logger: Logger) -> None:
     try:
         for program in share.words:  # here, because a follower that refused it would only restart
             parse_command(program)
+        check_data_dir(DATA_DIR)
         if share.script is not None and share.script.requirements:  # here, so that `up` fails and nothing moves
-            install(share.script.requirements, ENVIRONMENTS_DIR, logger)
+            install(share.script.requirements, ENVIRONMENTS_DIR, _script_files().work, logger)
         name = os.environ.get("NEXT_RUN")
         local = store if isinstance(store, Path) else STORE_DIR
         volumes = RunVolumes(local, LAST_SETTINGS, RESULT_DIR, SAVED_DIR, logger)
         if isinstance(store, Path):
             volumes.complete()
             if name:
-                prepare = partial(prepare_next, share, logger=logger, input_dir=INPUT_DIR)
+                prepare = partial(prepare_next, share, logger=logger, input_dir=_input_folder())
                 volumes.start_next(name, stated_settings(share), prepare)
         elif name:
             raise UsageError("NEXT_RUN cannot move a run in PostgreSQL. Stop it, and set another COMPOSE_PROJECT_NAME.")
         if read_run(store)[0] is None:  # its follower will set older results aside
             volumes.check_staying(stated_settings(share))
-        prepare_run(share, store, LAST_SETTINGS, logger, INPUT_DIR)
+        prepare_run(share, store, LAST_SETTINGS, logger, _input_folder())
     except UsageError as error:
         if os.access(INPUT_DIR, os.X_OK) or PLACE in str(error):
             raise
         cause = f"User {USER} cannot enter {PLACE}, and so finds no local file. Run `chmod o+x .` there"
         raise UsageError(f"{cause}. {SELINUX_REMEDY} The start failed with: {error}") from error
+    remove_unused(ENVIRONMENTS_DIR)
     if share.clone is not None:
         share.clone.claim(OWNER_FILE)
 

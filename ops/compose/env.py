@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import re
+from collections.abc import Collection
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Final
@@ -14,10 +15,13 @@ from dotenv.parser import Binding, parse_stream
 from isles.ops.cli.options import SettingOption
 from isles.ops.compose.flags import options
 from isles.proto.config.loader import VARIABLE_PREFIX
+from isles.proto.errors import ConfigError
 
 ENV_FILE: Final = ".env"
 TYPO_SIMILARITY: Final = 0.8
 """Similarity from which a name counts as a misspelt variable: MODLE and EPOCH do, but MODE does too."""
+ENGINE_PREFIXES: Final = ("BUILDKIT_", "BUILDX_", "COMPOSE_", "DOCKER_")
+"""Variables that Compose reads itself."""
 
 _COMMENT: Final = re.compile(r"^\s*#.*", re.MULTILINE)
 _REFERENCE: Final = re.compile(r"\$\{?(\w+)")
@@ -26,12 +30,15 @@ _PASSED_ON: Final = re.compile(r"^[ \t]*(?:- +)?([A-Z_]+):?[ \t]*$", re.MULTILIN
 _FILLED: Final = re.compile(rf"^[ \t]*({VARIABLE_PREFIX}\w+): \$\{{(\w+):-\}}", re.MULTILINE)
 
 
-def unused_variables(project: Path) -> dict[str, str]:
-    """Return the variables in `.env` that look like settings but that no compose file reads, each with a remedy."""
+def unused_variables(project: Path, forwarded: Collection[str] | None = None) -> dict[str, str]:
+    """Return the variables in `.env` that look like settings but that no compose file reads, each with a remedy.
+
+    For a script, `forwarded` has those that it gets, and any other variable is unused too.
+    """
     text = _read(project / ENV_FILE)
     files = "\n".join(_read(path) for path in project.glob("*.y*ml"))
     offered = set(_REFERENCE.findall(files))
-    used = offered.union(_REFERENCE.findall(text), _PASSED_ON.findall(files))
+    used = offered.union(_REFERENCE.findall(text), _PASSED_ON.findall(files), forwarded or ())
     spellings = [(flag, option.opts[0]) for option in options() for flag in option.opts if flag.startswith("--")]
     spellings += [(option.key, option.flag) for option in options() if isinstance(option, SettingOption)]
     flags = {_variable(name): first for flag, first in spellings for name in (flag, flag.rpartition(".")[2])}
@@ -45,9 +52,23 @@ def unused_variables(project: Path) -> dict[str, str]:
             remedies[name] = f"Give {flags[short]} in FLAGS"
         elif plain.startswith(VARIABLE_PREFIX):
             remedies[name] = "Give --set SECTION.KEY=VALUE in FLAGS"
+        elif forwarded is not None and not name.startswith(ENGINE_PREFIXES):
+            remedies[name] = f"To pass it to the script, add --forward-env {name} before the `--` in FLAGS"
         elif close := get_close_matches(plain, [*offered, *flags], n=1, cutoff=TYPO_SIMILARITY):
             remedies[name] = f"Name it {close[0]}" if close[0] in offered else f"Give {flags[close[0]]} in FLAGS"
     return remedies
+
+
+def forwarded_values(project: Path, names: Collection[str]) -> dict[str, str]:
+    """Return the values in `.env` of the variables of `--forward-env`. Raises ConfigError, which shows no value."""
+    lines, values = {one.key: one for one in _lines(project)}, {}
+    for name in names:
+        if (line := lines.get(name)) is None or not line.value:
+            raise ConfigError(f"--forward-env names {name}, which .env does not set. Add it there, or leave it out.")
+        if "$" in line.value and not line.original.string.partition("=")[2].lstrip().startswith("'"):
+            raise ConfigError(f"{name} in .env has a $, which Compose would expand. Put its value in single quotes.")
+        values[name] = line.value
+    return values
 
 
 def given_variables(project: Path) -> dict[str, str]:

@@ -22,6 +22,7 @@ from isles.ops.compose.inputs import Input, inputs_of
 from isles.ops.compose.share import Script, Setting, Share
 from isles.ops.follow.event_command import split_command
 from isles.ops.launcher.defining_site import awaits_all, defining_data, has_private_data, waiting_flags
+from isles.ops.launcher.host_settings import forwarded_names
 from isles.ops.launcher.run_config import (
     PER_WORKER_TASK_SETTINGS,
     WORKER_KEY,
@@ -58,6 +59,7 @@ ON_EVENT: Final = "--on-event="
 OWN_OPTIONS: Final = ("config_file", "assignments", "keeps_history")
 """The options of `isles up` that set settings without being one."""
 REQUIREMENTS: Final = "up.requirements"
+FORWARD_ENV: Final = "up.forward_env"
 SCRIPT_KEYS: Final = ("worker.await_run", "worker.follow_any_run", "worker.threads", "worker.broker_timeout_seconds")
 """The worker settings that also apply to a script."""
 
@@ -71,6 +73,7 @@ COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
     ("up.stall_seconds", "limit_seconds"): "End the run with `docker compose exec broker isles finish`",
     ("up.run_dir", ALIAS): "Volumes hold the run; `docker compose --project-name NAME` starts another",
     (REQUIREMENTS,): "Add your script after `--`, or build an image with the packages",
+    (FORWARD_ENV,): "Add your script after `--`, or give the variable to the services in docker-compose.override.yml",
     ("up.hosts", *(f"up.{name}" for name in HOST_SETTINGS), "broker.bind", "broker.port"): (
         "For other machines, set BIND, add docker-compose.public.yml and use `isles invite`"
     ),
@@ -101,6 +104,11 @@ class Flags:
     """Settings of single regions, such as `eu-0.data`."""
     follower_words: Sequence[str]
     script: Script | None
+
+    @property
+    def forwarded(self) -> list[str]:
+        """The names of the variables that a script gets from `.env`."""
+        return forwarded_names(self.config.section("up", UpSettings))
 
     @property
     def script_inputs(self) -> list[Input]:
@@ -135,7 +143,8 @@ class Flags:
         if kind in ("worker", "evaluator"):
             share.worker_devices, share.evaluator_device = self._devices()
         if self.script is not None and kind in ("worker", "evaluator", "prepare"):  # an argument may be a secret
-            share.script = self.script if kind == "worker" else self.script.model_copy(update={"command": []})
+            hidden: dict[str, Any] = {} if kind == "worker" else {"command": [], "variables": {}}
+            share.script = self.script.model_copy(update=hidden)
         share.settings = [one._replace(replaces=os.environ.get(variable_name(key), "")) for key, one in given.items()]
         return share
 
@@ -227,9 +236,8 @@ def parse_flags(text: str, regions: Mapping[str, int]) -> Flags:
         config = load_config(
             section_models(), file=values["config_file"], stated=[*derived, *stated], assignments=assignments
         )
-        _check_settings(
-            one for one in config.stated.values() if one not in derived and not (script and one.key == REQUIREMENTS)
-        )
+        of_script = (REQUIREMENTS, FORWARD_ENV) if script else ()
+        _check_settings(one for one in config.stated.values() if one not in derived and one.key not in of_script)
         return config
 
     regional = check_worker_overrides(load(regions), _by_region(values["assignments"], regions))

@@ -58,7 +58,7 @@ def check_local(
         if not paths and is_path:
             raise UsageError(
                 f"{source} does not exist in the container. Give a path relative to {PLACE}, which stays inside that "
-                "folder, also through symbolic links."
+                "folder or DATA_DIR, also through symbolic links."
             )
         others += [] if paths else [(name, source)]
         depth = 0 if not is_thorough else 1 if name in ("model", "base_model") else -1
@@ -66,6 +66,15 @@ def check_local(
             if not os.access(path, os.R_OK | (os.X_OK if os.path.isdir(path) else 0), effective_ids=True):
                 raise _unreadable(source, path, folder)
     return others
+
+
+def check_data_dir(folder: Path) -> None:
+    """Raise UsageError if the effective user cannot read DATA_DIR, if that is set."""
+    if os.path.isdir(folder) and not os.access(folder, os.R_OK | os.X_OK, effective_ids=True):
+        raise UsageError(
+            f"DATA_DIR cannot be read by user {USER}, as whom the containers run. {SELINUX_REMEDY} Otherwise run "
+            "this in that folder: chmod -R o+rX ."
+        )
 
 
 def check_on_hub(inputs: list[Input], settings: TaskSettings) -> None:

@@ -26,7 +26,7 @@ from isles.ops.compose.inputs import inputs_of
 from isles.ops.compose.owner import compose_command, project_name
 from isles.ops.compose.replaced_run import write_results
 from isles.ops.compose.share import SCRIPT_PREFIX, read_last_settings
-from isles.ops.follow.result_folder import ResultFolder
+from isles.ops.follow.result_folder import RUNS, ResultFolder
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, StoreLockedError, UsageError
 from isles.proto.observability.logs import Logger
@@ -34,8 +34,6 @@ from isles.proto.run.ids import is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.workers.trainer.models.adapter_files import local_base_of
 
-RUNS: Final = "runs"
-"""In each volume, and in the host's result folder: one subfolder for each earlier run."""
 STAYING: Final = BESIDE_STORE | {RUNS}
 SETTINGS_NAME: Final = "settings.json"
 REPLACES_NAME: Final = "replaces"

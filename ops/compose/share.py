@@ -7,7 +7,7 @@ from collections.abc import MutableMapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from isles.ops.advice import SHARE_NAME
 from isles.ops.compose.owner import Clone
@@ -35,6 +35,8 @@ class Script(BaseModel):
 
     command: list[str] = []
     requirements: str = ""
+    variables: dict[str, str] = Field(default={}, repr=False)
+    """Those of `--forward-env`, with their values from `.env`."""
     digests: dict[str, str] = {}
     """Digests of the command and its files at the last `docker compose up`."""
 

@@ -22,6 +22,25 @@ MEMORY_FILE: Final = ".follower.json"
 LOCK_FILE: Final = ".follower.lock"
 PROBE_SECONDS: Final = 1.0
 """`isles wait` holds the lock for less than this when it looks for a follower."""
+RUNS: Final = "runs"
+"""Under Compose, in the result folder and in each volume: one subfolder for each earlier run."""
+FILES_NAME: Final = "files"
+"""Under Compose, the folder with the files that a script has written."""
+RUN_MARK: Final = ".run.json"
+
+
+class RunMark(BaseModel):
+    """Says which run the files in a folder belong to."""
+
+    store: str
+    name: str = ""
+
+    @classmethod
+    def read(cls, folder: Path) -> RunMark | None:
+        try:
+            return cls.model_validate_json((folder / RUN_MARK).read_bytes())
+        except (OSError, ValidationError):
+            return None
 
 
 class Memory(BaseModel):
@@ -89,11 +108,16 @@ class ResultFolder(RunFolder):
         return [path for path in self.path.glob("*") if self.is_of_run(path.name)]
 
     def is_of_run(self, name: str) -> bool:
-        return is_result(name) or name == self.intermediate_models.name
+        has_script_files = name == FILES_NAME and RunMark.read(self.path / name) is not None
+        return is_result(name) or name == self.intermediate_models.name or has_script_files
 
-    def set_results_aside(self, folder: Path | None = None) -> Path | None:
-        """Move another run's results into `folder` or else a new subfolder, and return it. Raises UsageError."""
-        if not (results := self.results()):
+    def set_results_aside(self, folder: Path | None = None, *, store: str = "") -> Path | None:
+        """Move another run's results into `folder` or else a new subfolder, and return it. Raises UsageError.
+
+        The files stay that a script has already written for the run in `store`.
+        """
+        marks = {path: RunMark.read(path) for path in self.results()}
+        if not (results := [path for path, mark in marks.items() if mark is None or mark.store != store]):
             return None
         numbered = (self.path / f"earlier-{number}" for number in itertools.count(1))
         folder = folder or next(path for path in numbered if not path.exists())

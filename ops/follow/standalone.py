@@ -134,7 +134,7 @@ class StandaloneFollower:
 
     def _adopt_store(self, store: str) -> None:
         """Begin with a run that this folder has not seen, and keep what it holds of an earlier one."""
-        if (earlier := self._folder.set_results_aside()) is not None:
+        if (earlier := self._folder.set_results_aside(store=store)) is not None:
             path = self._request.hints.shown(earlier)
             self._logger.info("result.moved", path=str(path), text=f"The results of an earlier run are now in {path}.")
         self._follower.cancel_export()

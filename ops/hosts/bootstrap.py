@@ -5,10 +5,10 @@ library. It reads requests as JSON lines, and answers each with progress reports
 it writes is in one private folder, which several runs and, over NFS, several hosts may share:
 
     bin/, python/, uv-cache/   uv and its downloads
-    envs/<digest>/             one environment per installation
+    envs/<digest>/             one environment per installation, until a later session finds that no worker uses it
     files/<launcher>/<path>    the latest copy of each file of a launcher, from which trees are filled
     trees/<digest>/            exactly the files of an installation, or of built-in workers, which only read them
-    runs/<run>/<worker>/       key, checkpoints and logs, and in `tree/` the files of a worker with the user's code
+    runs/<run>/<worker>/       key, checkpoints and logs; the user's code in `tree/`, and its installation in `site/`
 """
 
 import configparser
@@ -51,6 +51,11 @@ OWN_COPY_BYTES = 128 << 20
 """A script gets its own copies of its smallest files up to this total, so that it may edit them. The rest are links."""
 SOURCES_VARIABLE = "${ISLES_SOURCES}"
 """Stands for the URL of the installation's tree in a line of requirements."""
+PROJECT_VARIABLE = "${ISLES_PROJECT}"
+"""The same for the tree in which the worker runs, and from which its editable packages are imported."""
+SITE_VARIABLE = "WORKER_SITE_PACKAGES"
+SITE_HOOK = "import os, site; [site.addsitedir(one) for one in [os.environ.get('{}')] if one]\n".format(SITE_VARIABLE)  # noqa: UP032
+"""A `.pth` file with which runs share an environment, and each has its own editable packages."""
 STARTUP_FILES = (".bashrc", ".bash_profile", ".profile", ".zshrc")
 USEFUL_EXPORT = r"(?im)^\s*export\s+((?:HF|PIP|UV)_\w+|(?:https?|all)_proxy|SSL_CERT_FILE|REQUESTS_CA_BUNDLE)="
 SYSTEM_CERTIFICATES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
@@ -377,7 +382,7 @@ class Installer:
             path.unlink()
         return bool(query(str(self._uv), "--version"))
 
-    def install(self, folder: Path, plan: Any, backend: str) -> None:
+    def install(self, folder: Path, plan: Any, backend: str, tree: Path) -> None:
         """Create an environment in `folder`, preferring the launcher's versions of Python and of all packages."""
         uv, lock, wanted = str(self._uv), folder / "requirements.txt", folder / "requirements.in"
         self._lines, pip = plan["lines"], pip_settings()
@@ -394,22 +399,44 @@ class Installer:
         (folder / "isles.in").write_text(isles, encoding="utf-8")
         lock.write_text("\n".join(plan["preferences"]), encoding="utf-8")
         files = self._write_lines(folder, (self._root / plan["sources"]).as_uri())
+        editables = self._write_editables(folder / "editable.in", tree)
         # The override also decides against packages that depend on another isles.
-        shared = [f"--override={folder / 'isles.in'}", *files[1:]]
-        shared += ["--no-index"] if pip.get("no-index", "").lower() in ("1", "true", "yes", "on") else []
-        resolve = [*self._compile(folder, lock), str(wanted), *files[:1], *shared]
+        shared = [f"--override={folder / 'isles.in'}", *files[1:], *index_flags(pip)]
+        resolve = [*self._compile(folder, lock), str(wanted), *files[:1], *editables, *shared]
         sources = self._torch_sources(folder, plan, backend)
         source = sources[self._first_of("resolving packages", [resolve + flags for flags in sources], PACKAGE_REMEDY)]
+        lock.write_bytes(re.sub(rb"(?m)^-e .*$", b"", lock.read_bytes()))
         # The user's lines are given again because they may name indexes and hashes, which the lock file leaves out.
         inputs = [f"--requirement={path}" for path in (str(lock), *files[:1])]
         install = [uv, "pip", "install", "--python", str(folder), "--no-deps", *inputs, *shared, *source]
         self._first_of("installing packages", [install], PACKAGE_REMEDY)
+        for packages in folder.glob("lib/python*/site-packages"):
+            (packages / "worker.pth").write_text(SITE_HOOK, encoding="ascii")
+
+    def install_editables(self, folder: Path, plan: Any, tree: Path, site: Path) -> None:
+        """Install the editable packages in `tree` into `site`. The environment in `folder` has their dependencies."""
+        self._lines, pip = plan["lines"], pip_settings()
+        self._follow_pip(pip, site)
+        [path] = self._write_editables(site / "editable.in", tree)
+        options = [line["text"] for line in self._lines if line["text"].startswith("-") and not is_editable(line)]
+        sources = (self._root / plan["sources"]).as_uri()  # a build may need the file's indexes
+        (site / "options.in").write_bytes(os.fsencode("\n".join(options).replace(SOURCES_VARIABLE, sources)))
+        command = [str(self._uv), "pip", "install", "--python", str(folder), "--no-deps", "--target", str(site)]
+        command += [f"--requirement={path}", f"--requirement={site / 'options.in'}", *index_flags(pip)]
+        self._first_of("installing the project", [command], PACKAGE_REMEDY)
+
+    def _write_editables(self, path: Path, tree: Path) -> "list[str]":
+        """Write the user's editable requirements. Return the file's path, unless there are none."""
+        texts = [line["text"].replace(PROJECT_VARIABLE, tree.as_uri()) for line in self._lines if is_editable(line)]
+        path.write_bytes(os.fsencode("\n".join(texts)))
+        return [str(path)] if texts else []
 
     def _write_lines(self, folder: Path, sources: str) -> "list[str]":
         """Write the user's requirements and constraints. Return the first file's path, and a flag for the second."""
         paths = folder / "user.in", folder / "constraints.in"
         for is_constraint, path in enumerate(paths):
-            texts = (line["text"] for line in self._lines if line["is_constraint"] == is_constraint)
+            lines = (line for line in self._lines if line["is_constraint"] == is_constraint)
+            texts = (line["text"] for line in lines if not is_editable(line))
             path.write_bytes(os.fsencode("\n".join(texts).replace(SOURCES_VARIABLE, sources)))
         return [str(paths[0]), f"--constraint={paths[1]}"] if self._lines else []
 
@@ -497,7 +524,7 @@ class Installer:
                 return f"The request to {server_of(urls[0])} failed. {remedy}"
         origins = []
         for line in self._lines:
-            mark = re.escape(line["name"] or line["text"].replace(SOURCES_VARIABLE, "").split()[-1])
+            mark = re.escape(line["name"] or re.sub(r"\$\{ISLES_\w+\}", "", line["text"]).split()[-1])
             if re.search(rf"(?<![\w-]){mark}(?![\w-])", words, re.IGNORECASE):
                 origins.append(line["origin"])
         return f"Correct {' or '.join(origins[:3])}." if origins else ""
@@ -521,6 +548,36 @@ class Installer:
             finally:
                 process.kill()
         return 1, f"no result after {COMMAND_SECONDS:g} s"
+
+
+def is_editable(line: "dict[str, Any]") -> bool:
+    return PROJECT_VARIABLE in line["text"]
+
+
+def index_flags(pip: "dict[str, str]") -> "list[str]":
+    return ["--no-index"] if pip.get("no-index", "").lower() in ("1", "true", "yes", "on") else []
+
+
+def use_environment(folder: Path) -> None:
+    """Mark an environment as used by this process and the agent that it becomes, and delete those that none uses.
+
+    Each host has its own mark, since hosts that share a disk may not see each other's locks.
+    """
+    name = f"{folder.name}.used-by-{platform.node()}"
+    with locked(folder.parent.parent / "marks.lock", "removing environments"), contextlib.suppress(OSError):
+        mark = os.open(str(folder.with_name(name)), os.O_RDWR | os.O_CREAT, 0o600)
+        os.set_inheritable(mark, True)
+        fcntl.flock(mark, fcntl.LOCK_SH)
+        for other in folder.parent.glob("*" + glob.escape(name[len(folder.name) :])):
+            with contextlib.suppress(BlockingIOError), other.open("a") as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                unused = other.with_name(other.name.partition(".")[0])
+                if list(folder.parent.glob(f"{unused.name}.used-by-*")) == [other]:
+                    say(progress="removing an unused environment")
+                    with contextlib.suppress(FileNotFoundError):
+                        (unused / "ready").unlink()
+                    shutil.rmtree(unused, ignore_errors=True)
+                other.unlink()
 
 
 def shortened(text: str) -> str:
@@ -618,7 +675,8 @@ class SetupSession:
         folder = (
             self.root / "envs" / digest(plan, platform.machine(), platform.libc_ver(), sys.version, drivers, backend)
         )
-        ready, given = folder / "ready", os.path.expanduser(plan["interpreter"])
+        use_environment(folder)
+        tree, ready, given = self.root / request["tree"], folder / "ready", os.path.expanduser(plan["interpreter"])
         self._python = (shutil.which(given) or given) if given else str(folder / "bin" / "python")
         if given and not query(self._python, "-P", "-V"):
             raise StepError(f"--host-python {given} is not a Python 3.11 or newer there. Correct it, or leave it out.")
@@ -638,14 +696,29 @@ class SetupSession:
                     with zipfile.ZipFile(self.root / plan["wheel"]) as archive:
                         archive.extractall(folder)
                 elif installer.find_uv(request["uv"]):
-                    installer.install(folder, plan, backend)
+                    installer.install(folder, plan, backend, tree)
                 else:
                     return {"is_done": False}
                 ready.touch()
         os.environ["PATH"] = os.path.dirname(self._python) + os.pathsep + os.environ.get("PATH", os.defpath)
         os.environ.pop("PYTHONHOME", None)
         os.environ["PYTHONPATH"] = str(folder) if given else ""
-        return {}
+        return {"is_done": not any(map(is_editable, plan["lines"])) or self._add_editables(folder, tree, request)}
+
+    def _add_editables(self, folder: Path, tree: Path, request: Any) -> bool:
+        """Install the worker's editable packages, unless they are. Return False if the launcher must first send uv."""
+        site, installer = tree.with_name("site"), Installer(self.root)
+        if not (site / folder.name).exists():
+            with locked(self.root / "envs.lock", "installing"):
+                if not installer.find_uv(request["uv"]):
+                    return False
+                shutil.rmtree(site, ignore_errors=True)
+                site.mkdir(parents=True)
+                installer.install_editables(folder, request["plan"], tree, site)
+                (site / folder.name).touch()
+        os.environ[SITE_VARIABLE] = str(site)
+        os.environ["PATH"] = str(site / "bin") + os.pathsep + os.environ["PATH"]
+        return True
 
     def _probe(self, request: Any) -> Any:
         """Count the GPUs that torch can use, and run a kernel on each kind."""

@@ -8,12 +8,12 @@ import threading
 import time
 from collections import deque
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from pydantic import ValidationError
 
-from isles.ops.hosts.errors import HostError, SetupError
+from isles.ops.hosts.errors import HostError, SetupError, one_line
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.logins import Login, log_in
 from isles.ops.hosts.logs import LogSink
@@ -43,6 +43,8 @@ class Connected:
     num_ranks: int
     has_worker: bool
     """A worker from an earlier connection is still running."""
+    folder: str = field(default="", compare=False)
+    """A script's working directory on the host, which keeps the files that it writes."""
 
 
 @dataclass(frozen=True)
@@ -216,7 +218,8 @@ class HostLink:
         if not self._is_connected:
             self._is_connected = True
             self.activity = ""
-            self.changes.append(Connected(job.num_ranks, report.is_running))
+            folder = one_line(job.directory) if job.is_script else ""
+            self.changes.append(Connected(job.num_ranks, report.is_running, folder))
 
     def _dial(self, channel: int) -> socket.socket:
         """Connect to one of the broker's three ports. A host can reach nothing else through the tunnel."""

@@ -41,6 +41,8 @@ class Installation:
     torch_source: str = ""
     sources: str = ""
     """The tree with the local wheels and packages. Its name changes with their content."""
+    editables: str = ""
+    """A digest of the metadata of the editable packages, whose code is in each worker's own tree."""
     interpreter: str = ""
     """A Python on the host that has all packages except isles. With it, nothing is downloaded."""
 
@@ -98,7 +100,7 @@ class Provisioner:
             send_files(connection, missing, self._on_progress)
         except OSError as error:
             raise SetupError(f"Cannot read {error.filename} here ({error.strerror}). Check the file.") from error
-        self._install(connection, facts, f"{tree}/{remote_name(plan.directory)}")
+        self._install(connection, facts, tree)
         connection.request("probe", gpus=",".join(map(str, plan.gpus)), wants_gpus=plan.wants_gpus)
         num_gpus = connection.reply(Environment, self._on_progress).num_gpus
         if not self._signature:  # a file that is edited during the run does not restart the worker
@@ -110,14 +112,15 @@ class Provisioner:
         self.is_set_up = True
         return plan.make_job(f"{root}/{tree}", num_gpus)
 
-    def _install(self, connection: SshConnection, facts: Facts, directory: str) -> None:
+    def _install(self, connection: SshConnection, facts: Facts, tree: str) -> None:
         def on_step(text: str) -> None:
             """Called only if the host installs packages, as it does after a driver update."""
             self.is_set_up = False
             self._on_progress(text)
 
         def install(uv: str) -> bool:
-            connection.request("install", plan=asdict(self._plan.installation), directory=directory, uv=uv)
+            plan, directory = asdict(self._plan.installation), f"{tree}/{remote_name(self._plan.directory)}"
+            connection.request("install", plan=plan, tree=tree, directory=directory, uv=uv)
             return connection.reply(SetupDone, on_step).is_done
 
         if install(""):

@@ -1,6 +1,7 @@
 """Read `--requirements` as pip would here, and rewrite it for a host.
 
 Included files are inlined, local packages become copies, and what `pip freeze` says only about this machine is dropped.
+An editable folder is installed from the copy in which the script runs.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote, urlsplit
 
-from isles.ops.hosts.bootstrap import SOURCES_VARIABLE
+from isles.ops.hosts.bootstrap import PROJECT_VARIABLE, SOURCES_VARIABLE, digest
 from isles.ops.hosts.uploads import remote_name
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.text_files import decode_text
 
 _INCLUDE: Final = re.compile(r"(?P<flag>-r|-c|--requirement|--constraint)[\s=]*(?P<place>.+)")
@@ -33,6 +35,8 @@ _TORCH_LIBRARY: Final = re.compile(
     r"nvidia-(cu(blas|da|dnn|fft|file|rand|solver|sparse)|nccl|nvjitlink|nvshmem|nvtx).*|cuda-(toolkit|bindings)|triton"
 )
 """Each build of torch pins its own versions of these."""
+METADATA_FILES: Final = ("pyproject.toml", "setup.py", "setup.cfg", "*requirements*", "requirements/*")
+"""The files of a package that say how it is installed, and those from which these commonly read its dependencies."""
 
 
 @dataclass(frozen=True)
@@ -50,8 +54,16 @@ class HostRequirements:
     lines: list[Line] = field(default_factory=list)
     paths: list[str] = field(default_factory=list)
     """Local wheels and folders to copy."""
+    editables: list[str] = field(default_factory=list)
+    """Local folders that are installed with `-e`."""
     extras: list[str] = field(default_factory=list)
     """The extras of isles that the requirements file names, as in `isles[hf]`."""
+
+    @property
+    def editables_digest(self) -> str:
+        """Changes if an editable package must be installed again, which an edit of its code or data does not need."""
+        files = (path for folder in self.editables for name in METADATA_FILES for path in Path(folder).glob(name))
+        return digest([digest_of(path.read_bytes()) for path in sorted(files) if path.is_file()])
 
 
 def read_requirements(path: str) -> HostRequirements:
@@ -99,16 +111,20 @@ def _without_comment(row: str) -> str:
 
 
 def _add_requirement(found: HostRequirements, line: Line, folder: Path) -> None:
-    text = _EDITABLE.sub("", line.text)  # a host's environment is shared between runs, so nothing in it is editable
+    text = _EDITABLE.sub("", line.text)
+    is_editable = text != line.text
     named = _NAMED.match(text)
-    if named and not named["url"] and (named["name"].endswith(_ARCHIVES) or text != line.text or "/" in text):
+    if named and not named["url"] and (named["name"].endswith(_ARCHIVES) or is_editable or "/" in text):
         named = None
     name, extras, local = (named["name"], named["extras"] or "", "") if named else ("", "", "")
     if parts := _PLACE.fullmatch((named["url"] or "") if named else text):
         place, extras = parts["place"].strip("\"'"), extras or parts["extras"] or ""
         local = _local_path(place, Path(), folder)
         name = name or _project_name(local or place)
-        if local:
+        is_editable &= os.path.isdir(local)
+        if is_editable:
+            text = f"-e {_copy_url(local, PROJECT_VARIABLE)}{extras} {parts['rest'].strip()}".strip()
+        elif local:
             url = f"{name}{extras} @ {_copy_url(local)}" if name else f"{_copy_url(local)}{extras}"
             text = f"{url} {parts['rest'].strip()}".strip()
         elif name and place.startswith("file:") and _CONDA_BUILD.search(place):
@@ -118,7 +134,7 @@ def _add_requirement(found: HostRequirements, line: Line, folder: Path) -> None:
         found.extras += re.findall(r"[\w.-]+", extras)
     elif (name, text[-7:]) != ("pkg-resources", "==0.0.0"):  # Debian's pip freezes it, but no index has it
         found.lines.append(replace(line, text=text, name=name))
-        found.paths += [local] if local else []
+        (found.editables if is_editable else found.paths).extend([local] if local else [])
 
 
 def _local_path(place: str, *folders: Path) -> str:
@@ -141,8 +157,8 @@ def _project_name(place: str) -> str:
     return "isles" if last.removesuffix(".git") == "isles" else ""
 
 
-def _copy_url(path: str) -> str:
-    return f"{SOURCES_VARIABLE}/{quote(os.fsencode(remote_name(path)))}"
+def _copy_url(path: str, tree: str = SOURCES_VARIABLE) -> str:
+    return f"{tree}/{quote(os.fsencode(remote_name(path)))}"
 
 
 def _for_any_torch_build(lines: list[Line]) -> list[Line]:

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import glob
 import io
+import itertools
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -23,6 +24,8 @@ from isles.workers.trainer.data.storage.cache import fingerprint
 SECRET_SUFFIXES: Final = (".key", ".invite")
 FOLDER_MARKS: Final = (BROKER_FILE, f"keys/{BROKER_FILE}", "pyvenv.cfg")
 """Files that identify a key folder, a run folder and a virtual environment."""
+LINKS_NAMED: Final = 5
+"""A folder of links may have millions that dangle."""
 
 
 @dataclass(frozen=True)
@@ -59,10 +62,11 @@ def shared_tree(uploads: list[FileUpload]) -> str:
     return f"trees/{digest_of(ascii(sorted((upload.name, upload.stamp) for upload in uploads)).encode())[:16]}"
 
 
-def find_uploads(patterns: list[str]) -> list[FileUpload]:
+def find_uploads(patterns: list[str], within: str = "/") -> list[FileUpload]:
     """List the files that match absolute glob patterns or lie in matching folders. Raises OSError.
 
     Hidden files, keys, invites, run folders and virtual environments are left out unless a pattern names them exactly.
+    So are links that lead out of the folder `within`.
     """
     found: dict[Path, None] = {}
     is_private = cache(_is_private)
@@ -75,18 +79,26 @@ def find_uploads(patterns: list[str]) -> list[FileUpload]:
                 if not pattern.startswith(f"{glob.escape(str(ancestor))}/")
             )
             if glob.escape(match) == pattern or not any(map(is_private, chosen)):
-                found |= dict.fromkeys(_walk(path, ()))
+                found |= dict.fromkeys(filter(Path.is_file, _walk(path, (), within)))
     return [FileUpload.of_file(path) for path in found]
 
 
-def _walk(path: Path, ancestors: tuple[Path, ...]) -> Iterator[Path]:
-    """Yield the files at or below `path`, following links as the data loaders do."""
-    if path.is_file():
+def dangling_links(folders: Sequence[str]) -> list[Path]:
+    """Return the first few links that a copy of the folders would silently lack. Raises OSError."""
+    found = (path for folder in folders for path in _walk(Path(folder), (), "/"))
+    return list(itertools.islice((path for path in found if path.is_symlink() and not path.exists()), LINKS_NAMED))
+
+
+def _walk(path: Path, ancestors: tuple[Path, ...], within: str) -> Iterator[Path]:
+    """Yield all but the folders at or below `path`, following links as the data loaders do."""
+    if path.is_symlink() and not Path(os.path.realpath(path)).is_relative_to(within):
+        return
+    if not path.is_dir():
         yield path
-    elif path.is_dir() and path.resolve() not in ancestors:
+    elif path.resolve() not in ancestors:
         for child in sorted(path.iterdir()):
             if not child.name.startswith(".") and child.name != "__pycache__" and not _is_private(child):
-                yield from _walk(child, (*ancestors, path.resolve()))
+                yield from _walk(child, (*ancestors, path.resolve()), within)
 
 
 def _is_private(path: Path) -> bool:

@@ -90,7 +90,7 @@ class HostPlanner:
             signature=json.dumps([*signature, self.up.forward_env]),
             make_job=partial(self._job, host, key),
             source_patterns=self._installation_patterns,
-            has_own_code=self.script is not None or bool(task_kind(self.config).modules),
+            has_own_code=bool(self.script or task_kind(self.config).modules or self._requirements.editables),
         )
 
     # ---------------------------------------------------------------------------------------------------------- the job
@@ -197,9 +197,9 @@ class HostPlanner:
 
     @cached_property
     def _named_patterns(self) -> list[str]:
-        """Patterns for `--copy`, and for the script or the custom task's module."""
+        """Patterns for `--copy`, for editable packages, and for the script or the custom task's module."""
         command, modules = self.script.command if self.script else (), []
-        paths = listed(self.up.copy_paths)
+        paths = [*listed(self.up.copy_paths), *self._requirements.editables]
         has_started = False  # after the script or module, `-m` is a flag of the user's own
         for before, word in zip(("", *command), command, strict=False):
             is_program = not before and "/" in word and not Path(word).name.startswith("python")
@@ -253,6 +253,7 @@ class HostPlanner:
             lines=self._requirements.lines,
             torch_source=f"{sources}/{remote_name(up.torch_source)}" if self._local_wheels else up.torch_source,
             sources=sources,
+            editables=self._requirements.editables_digest,
         )
 
     @property

@@ -17,6 +17,7 @@ from isles.ops.hosts.errors import HostError
 from isles.ops.hosts.host_list import Host, read_hosts
 from isles.ops.hosts.logins import Logins
 from isles.ops.hosts.requirements import read_requirements
+from isles.ops.hosts.uploads import dangling_links
 from isles.ops.launcher.gpus import count_gpus
 from isles.ops.launcher.prepare import absolute
 from isles.ops.settings import HOST_SETTINGS, UpSettings
@@ -107,7 +108,12 @@ def _check_files(up: UpSettings) -> None:
     for flag, path in (("--requirements", up.requirements), ("--ssh-config", up.ssh_config)):
         if path and not os.path.isfile(path):
             raise ConfigError(f"{flag} {path} is not a file. Check the path.")
-    read_requirements(up.requirements)
+    found = read_requirements(up.requirements)
+    for link in dangling_links([*listed(up.copy_paths), *found.editables]):
+        click.echo(
+            f"warning: The link {link} leads to {link.readlink()}, which does not exist here. No host gets it.",
+            err=True,
+        )
     if up.torch_source and "://" not in up.torch_source and not any(Path(up.torch_source).glob("*.whl")):
         raise ConfigError(
             f"--torch-source {up.torch_source} is not a folder with wheels. Give a folder on this machine, or the URL "
@@ -120,15 +126,21 @@ def _check_files(up: UpSettings) -> None:
             raise ConfigError(f"--copy {path} does not exist: no file or folder matches it. Check the path.")
 
 
+def forwarded_names(up: UpSettings) -> list[str]:
+    """Return the names in `--forward-env`. Raises ConfigError for anything else, without repeating it."""
+    names = listed(up.forward_env)
+    if any(not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII) or name.startswith(VARIABLE_PREFIX) for name in names):
+        raise ConfigError(
+            f"--forward-env takes names of variables, such as {TOKEN_VARIABLE}, without values and without those "
+            f"of isles. Set the variable first, and pass settings with --set."
+        )
+    return names
+
+
 def forwarded_variables(up: UpSettings, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Return the variables of `--forward-env`. Raises ConfigError for one that is not set."""
     variables = {}
-    for name in listed(up.forward_env):
-        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII) or name.startswith(VARIABLE_PREFIX):
-            raise ConfigError(
-                f"--forward-env takes names of variables, such as {TOKEN_VARIABLE}, without values and without those "
-                f"of isles. Export the variable first, and pass settings with --set."
-            )
+    for name in forwarded_names(up):
         variables[name] = environment.get(name) or (_stored_token() if name == TOKEN_VARIABLE else "")
         if not variables[name]:
             raise ConfigError(f"--forward-env names {name}, which is not set here. Export it, or leave it out.")

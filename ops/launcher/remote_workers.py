@@ -210,10 +210,13 @@ class RemoteWorkers:
 
     def _connected(self, name: str, change: Connected, now: float) -> Event:
         self._view.hosts[name].error = ""
-        self._logger.info("host.connected", child=name, ranks=change.num_ranks, is_adopted=change.has_worker)
+        fields = {"ranks": change.num_ranks, "is_adopted": change.has_worker, "folder": change.folder}
+        self._logger.info("host.connected", child=name, **fields)
         ranks = f", with {counted(change.num_ranks, 'rank')}" if change.num_ranks > 1 else ""
         state = "connected, and its worker is still running" if change.has_worker else f"ready{ranks}"
         self._view.note(now, f"{name} is {state}")
+        if change.folder and not change.has_worker:
+            self._view.note(now, f"{name} keeps the script's files in {change.folder}")
         return HostChanged(name, "connected")
 
     def _failed(self, name: str, change: LinkFailed, now: float) -> Event:

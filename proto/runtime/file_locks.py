@@ -31,9 +31,9 @@ def try_lock(file: int | IO[Any], *, is_shared: bool = False) -> bool:
     return True
 
 
-def wait_for_lock(file: int | IO[Any]) -> None:
-    """Lock an open file exclusively, waiting for as long as another process holds it."""
-    fcntl.flock(file, fcntl.LOCK_EX)
+def wait_for_lock(file: int | IO[Any], *, is_shared: bool = False) -> None:
+    """Lock an open file, waiting for as long as a conflicting lock is held."""
+    fcntl.flock(file, fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX)
 
 
 def is_locked(path: Path) -> bool:

@@ -109,7 +109,7 @@ def test_no_image_of_isles_is_looked_up_in_a_registry(merged):
 def test_selinux_relabels_the_clone_and_the_results_but_no_other_input_folder(merged):
     binds = [mount for mount in merged("public")["keys"]["volumes"] if mount["type"] == "bind"]
     labels = {mount["target"]: mount.get("bind", {}).get("selinux") for mount in binds}
-    assert labels == {"/project": "z", "/results": "z", "/input": None}
+    assert labels == {"/project": "z", "/results": "z", "/input": None, "/dataset": None}
 
 
 @pytest.mark.parametrize(("name", "base", "count"), [("public", "", "US"), ("region", ".region", "WORKERS")])

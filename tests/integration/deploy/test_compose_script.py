@@ -1,20 +1,21 @@
 """A script in FLAGS, with the Compose services as local processes."""
 
 import json
-import zipfile
 
 import pytest
 
 from support.compose import LocalProject
+from support.packages import write_wheel
+from support.wait import until
 
 pytestmark = pytest.mark.long
 
 SCRIPT = """
-import sys, torch, tiny_rate
+import os, sys, torch, tiny_rate
 from isles import Learner
 
 with open("starts", "a") as file:
-    print(sys.argv[1], file=file)
+    file.write(sys.argv[1] + os.environ["MARK"])
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.AdamW(model.parameters(), lr=tiny_rate.RATE)
 with Learner(model, optimizer, checkpoint_dir="saved") as learner:
@@ -27,7 +28,7 @@ with Learner(model, optimizer, checkpoint_dir="saved") as learner:
             learner.load_final_weights()
             break
 """
-FLAGS = "--tokens 400 --requirements requirements.txt -- python train.py"
+FLAGS = "--tokens 400 --requirements requirements.txt --forward-env MARK -- python train.py"
 FIRST_FLAGS = f"--set worker.await_run=false {FLAGS}"
 
 
@@ -38,14 +39,10 @@ def new_project(start, deploy, tmp_path):
     def make(name, variables):
         (tmp_path / name).mkdir()
         made.append(project := LocalProject(start, tmp_path / name, deploy.parent))
-        (project.folder / ".env").write_text(variables)
+        (project.folder / ".env").write_text(f"MARK=;\n{variables}")
         (project.folder / "train.py").write_text(SCRIPT)
         (project.folder / "requirements.txt").write_text("--no-index\ntorch\n./tiny_rate-1.0-py3-none-any.whl\n")
-        with zipfile.ZipFile(project.folder / "tiny_rate-1.0-py3-none-any.whl", "w") as wheel:
-            wheel.writestr("tiny_rate.py", "RATE = 0.01")
-            wheel.writestr("tiny_rate-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: tiny-rate\nVersion: 1.0\n")
-            wheel.writestr("tiny_rate-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
-            wheel.writestr("tiny_rate-1.0.dist-info/RECORD", "")
+        write_wheel(project.folder, "tiny_rate", "1.0", files={"tiny_rate.py": "RATE = 0.01"})
         return project
 
     yield make
@@ -54,7 +51,7 @@ def new_project(start, deploy, tmp_path):
 
 
 def starts(project):
-    return (project.volume("checkpoints") / "_script/input/starts").read_text().split()
+    return [path.read_text() for path in sorted(project.folder.glob("results/**/files/starts"))]
 
 
 def summary(project, **variables):
@@ -67,6 +64,7 @@ def test_a_script_runs_once_for_each_run_and_an_edit_needs_the_next(new_project)
     assert project.up(*services) is None
     project.running["worker-us"].expect("child.held")
     first = summary(project)
+    assert starts(project) == ["1000;"]
     assert (first["text"], first["warnings"], first["restarts"]) == ("the budget is reached", [], 0)
     assert (project.running["evaluator"].poll(), project.running["evaluator"].output) == (None, "")
     assert project.events("prepare", "requirements.started")
@@ -79,7 +77,8 @@ def test_a_script_runs_once_for_each_run_and_an_edit_needs_the_next(new_project)
     project.running["worker-us"].expect("child.held")
     assert project.events("worker-us", "run.followed")
     assert not project.events("prepare", "requirements.started")
-    assert starts(project) == ["1000", "20"]
+    assert until(lambda: starts(project)[1:] and starts(project), "the copies") == ["20;", "1000;"]
+    assert (project.folder / "results/runs/run-1/files/starts").read_text() == "1000;"
     assert json.loads((project.folder / "results/runs/run-1/summary.json").read_text()) == first
 
 
@@ -104,7 +103,8 @@ def test_a_region_starts_the_run_and_follows_only_with_a_new_command(new_project
     region.down()
     assert region.up(FLAGS=f"{FIRST_FLAGS} 1000") is None
     region.running["worker"].expect("child.held")
-    assert starts(region) == ["20", "1000"]
+    assert starts(region) == ["20;", "1000;"]
+    assert (region.folder / "results/files/starts").read_text() == "1000;"
 
 
 def test_a_missing_script_or_package_stops_the_start(new_project):

@@ -6,8 +6,9 @@ import pytest
 
 from isles.ops.compose import mirror as mirror_module
 from isles.ops.compose import script
+from isles.ops.compose.env import forwarded_values, unused_variables
 from isles.ops.compose.flags import parse_flags
-from isles.ops.compose.mirror import mirror
+from isles.ops.compose.mirror import WorkingDirectory
 from isles.proto.errors import ConfigError
 
 
@@ -19,6 +20,23 @@ def test_only_the_workers_see_the_arguments_and_the_gpu_file_is_no_conflict(monk
     assert [name for name, share in shares.items() if "secret" in share.model_dump_json()] == ["worker-us"]
     assert shares["worker-us"].script.command == ["python", "train.py", "--token", "a secret", "--", "x"]
     assert [path for _, path in shares["prepare"].inputs] == ["train.py", "r.txt"]
+
+
+def test_only_the_workers_get_the_forwarded_variables_and_the_others_are_named(tmp_path):
+    (tmp_path / ".env").write_text("A_KEY='a $ecret #1'\r\nexport SEED=3 # mine\nWANDB_MODE=off\nCOMPOSE_FILE=a\n")
+    flags = parse_flags("--forward-env A_KEY,SEED -- python train.py", {"us": 1, "eu": 1})
+    flags.script.variables = forwarded_values(tmp_path, flags.forwarded)
+    assert flags.script.variables == {"A_KEY": "a $ecret #1", "SEED": "3"}
+    services = ("worker-us", "worker-eu", "prepare", "evaluator", "broker", "relay-us", "follower", "outer")
+    assert [name for name in services if "ecret" in flags.share_of(name).model_dump_json()] == list(services[:2])
+    assert list(unused_variables(tmp_path, flags.forwarded)) == ["WANDB_MODE"]
+
+
+@pytest.mark.parametrize(("line", "error"), [("OTHER=1", "does not set"), ("A_KEY=a$ecret", "single quotes")])
+def test_a_variable_that_is_missing_or_ambiguous_is_refused_without_its_value(tmp_path, line, error):
+    (tmp_path / ".env").write_text(line)
+    with pytest.raises(ConfigError, match=f"^(?!.*ecret).*A_KEY.*{error}"):
+        forwarded_values(tmp_path, ["A_KEY"])
 
 
 def test_a_script_is_told_how_to_keep_its_data_private():
@@ -43,14 +61,14 @@ def test_the_working_directory_follows_the_input_and_keeps_what_the_script_wrote
         (source / name).parent.mkdir(parents=True, exist_ok=True)
         (source / name).write_text("first")
     (source / "empty").mkdir()
-    work = mirror(source, tmp_path / "work")
+    work = WorkingDirectory(source, tmp_path / "work", source).update()
     assert {path.name for path in work.iterdir() if path.is_symlink()} == {"rows", ".git"}
     for name in ("out/model.pt", "empty/log"):
         (work / name).write_text("trained")
 
     (source / "train.py").write_text("edited")
     (source / "old.py").unlink()
-    assert mirror(source, tmp_path / "work") == work
+    assert WorkingDirectory(source, tmp_path / "work", source).update() == work
     texts = [(work / name).read_text() for name in ("train.py", "out/model.pt", "empty/log", "rows/3")]
     assert texts == ["edited", "trained", "trained", "first"]
     assert ((work / "old.py").exists(), (source / "out/model.pt").read_text()) == (False, "first")

@@ -16,6 +16,7 @@ from isles.ops.hosts.messages import Environment, Missing, SetupDone
 from isles.ops.hosts.provision import HostPlan, Installation, Provisioner, find_missing, send_files
 from isles.ops.hosts.requirements import Line
 from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name
+from support.wait import until
 
 UV = """
 case "$*" in --version) echo uv 0.9.0; exit;; esac
@@ -28,10 +29,10 @@ def copy_files(connection, uploads, patterns, on_progress):
     send_files(connection, find_missing(connection, uploads, patterns, on_progress), on_progress)
 
 
-def install(host, failing="never", error="no luck", **changes):
+def install(host, failing="never", error="no luck", tree="runs/a/tree", **changes):
     host.add_program("uv", UV.format(failing=failing, error=error, python=sys.executable))
     connection, plan = host.open(), Installation("wheels/isles.whl", "hf", "3.12", ["peft==1.0"], **changes)
-    connection.request("install", plan=asdict(plan), directory="files", uv="")
+    connection.request("install", plan=asdict(plan), tree=tree, directory="files", uv="")
     assert connection.reply(SetupDone).is_done
     return connection
 
@@ -119,6 +120,33 @@ def test_isles_is_installed_from_its_wheel_once_with_the_index_of_pip(fake_host,
     assert wanted.with_suffix(".txt").read_text() == "peft==1.0"
     assert len(calls(fake_host)) == 3
     assert calls(fake_host)[-1].endswith("--torch-backend=auto index file:///mirror")
+
+
+def test_runs_share_the_dependencies_of_an_editable_project_and_each_installs_its_own_copy(fake_host):
+    lines = [Line("a.txt, line 1", "-e ${ISLES_PROJECT}/lab"), Line("a.txt, line 2", "six")]
+    for run in "aab":
+        install(fake_host, tree=f"runs/{run}/tree", lines=lines)
+    [shared] = fake_host.root.glob("envs/*/user.in")
+    assert (shared.read_text(), ["--target" in call for call in calls(fake_host)[2:]]) == ("six", [False, True, True])
+    assert (fake_host.root / "runs/b/site/editable.in").read_text() == f"-e file://{fake_host.root}/runs/b/tree/lab"
+
+
+def test_an_environment_goes_once_no_session_and_no_other_host_uses_it(fake_host):
+    def lines():
+        return sorted(path.read_text() for path in fake_host.root.glob("envs/*/user.in"))
+
+    def session(name):
+        return install(fake_host, lines=[Line("a.txt, line 1", name)])
+
+    shared = session("shared")
+    [mark] = fake_host.root.glob("envs/*.used-by-*")
+    mark.with_name(f"{mark.name}-2").touch()
+    session("running")
+    old = session("old")
+    assert lines() == ["old", "running", "shared"]
+    for connection in (shared, old):
+        connection.close()
+    until(lambda: session("new") and lines() == ["new", "running", "shared"], "the removal")
 
 
 def test_a_host_with_a_new_driver_counts_as_being_set_up_again(fake_host):

@@ -70,10 +70,10 @@ def test_included_files_are_inlined_and_local_packages_copied(read, tmp_path):
     assert [(line.origin, line.text, line.is_constraint) for line in found.lines] == [
         ("base.txt, line 2", "six", False),
         ("limits.txt, line 1", "idna<4", True),
-        ("all.txt, line 2", f"{copy}/my%20lab[gpu] ; os_name == 'posix'", False),
+        ("all.txt, line 2", f"-e {copy.replace('SOURCES', 'PROJECT')}/my%20lab[gpu] ; os_name == 'posix'", False),
         ("all.txt, line 3", f"--find-links {copy}/wheels", False),
     ]
-    assert found.paths == [str(tmp_path / "my lab"), str(tmp_path / "wheels")]
+    assert (found.editables, found.paths) == ([str(tmp_path / "my lab")], [str(tmp_path / "wheels")])
 
 
 @pytest.mark.parametrize(("name", "fault"), [("none.txt", "cannot read none.txt"), ("all.txt", "includes itself")])
