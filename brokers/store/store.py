@@ -12,10 +12,17 @@ from isles.brokers.store.condition import BucketCondition, Survey
 from isles.brokers.store.errors import incomplete_copy, store_error
 from isles.brokers.store.index import Index
 from isles.brokers.store.local.files import DiskFiles
-from isles.brokers.store.local.lock import StoreLock
+from isles.brokers.store.local.lease import LEASE_NAME
+from isles.brokers.store.local.lock import LOCK_NAME, StoreLock
 from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
-from isles.brokers.store.sqlite.restore_guard import log_of, mark_closed, mark_open, refuse_replaced_index
+from isles.brokers.store.sqlite.restore_guard import (
+    drop_old_marks,
+    log_of,
+    mark_closed,
+    mark_open,
+    refuse_replaced_index,
+)
 from isles.proto.errors import StoreError, UsageError
 from isles.proto.runtime.private_folders import IGNORE_FILE, make_private
 
@@ -23,7 +30,7 @@ INDEX_NAME = "index.sqlite"
 BLOBS_NAME = "blobs"
 INCOMPLETE: Final = "incomplete-copy"
 """The subfolder or index value that marks the target of an unfinished `isles store copy`."""
-BESIDE_STORE: Final = frozenset({"lock", "lost+found", IGNORE_FILE})
+BESIDE_STORE: Final = frozenset({LOCK_NAME, LEASE_NAME, "lost+found", IGNORE_FILE})
 """Entries of a store's folder that are no part of a run."""
 LEFTOVERS: Final = BESIDE_STORE | {f"{INDEX_NAME}-journal", f"{INDEX_NAME}-wal", f"{INDEX_NAME}-shm"}
 """Entries that an empty store may have, from an interrupted first start or because it is a mount point."""
@@ -51,6 +58,8 @@ class Store:
     path: Path | None = None
     """Path of the index, if it is a file."""
     remote: Remote | None = None
+    number: int | None = None
+    """This start's number for the restore guard, until the index's main file has it."""
 
     @classmethod
     def open(cls, folder: Path) -> Self:
@@ -66,9 +75,11 @@ class Store:
         try:
             refuse_replaced_index(path)
             index = SqliteIndex(path)
-            mark_open(path, index)
+            number = mark_open(path, index)
             blobs = FolderBlobs(folder / BLOBS_NAME, spare_bytes_max=SPARE_BYTES_MAX)
-            return cls(index, blobs, lock, path)
+            store = cls(index, blobs, lock, path, number=number)
+            store.check()
+            return store
         except (StoreError, UsageError):
             lock.release()
             raise
@@ -88,7 +99,14 @@ class Store:
         return "" if self.remote is None else self.remote.condition.outage
 
     def check(self, timeout_seconds: float = 0.0) -> None:
-        """Raise StoreError if the bucket turned out to belong to another index, or its upkeep has failed."""
+        """Raise StoreError if the bucket turned out to belong to another index, or its upkeep has failed.
+
+        Call it before each transaction. It ends the process if another machine has taken the folder over.
+        """
+        if self.lock is not None:
+            self.lock.confirm()
+        if self.path is not None and self.number is not None and drop_old_marks(self.path, self.number):
+            self.number = None
         if self.remote is not None:
             self.remote.check(timeout_seconds)
 
@@ -103,6 +121,8 @@ class Store:
 
     def close(self) -> None:
         """Close the store and release its lock. Idempotent."""
+        if self.lock is not None:
+            self.lock.confirm()
         self.blobs.close()
         self.index.close()
         if self.path is not None and not log_of(self.path).exists():  # a reader keeps the log from being deleted

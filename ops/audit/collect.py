@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -26,7 +27,7 @@ from isles.ops.monitor.history_reader import (
 from isles.ops.monitor.logs import Line, LogReader
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, IslesError, StoreError, UsageError
-from isles.proto.messages import Row
+from isles.proto.messages import Head, Row
 from isles.proto.observability.rotation import has_lost_start
 from isles.proto.run.ids import ContributionId
 
@@ -98,20 +99,27 @@ def _versions_and_rows(
 
     Both come from one snapshot if the store is local or shared.
     """
-    if isinstance(run, IndexUrl):  # the replay may move `reader` to a newer snapshot
-        reader = stack.enter_context(index_snapshot(run))
     if isinstance(reader, StoreHistoryReader):
-        return _versions_on(reader), reader.rows(), ""
+        return *_snapshot_of(reader), ""
     if run is None:
         return _versions_on(reader), None, NO_ROWS
     try:
-        snapshot = stack.enter_context(index_snapshot(run))
-        return _versions_on(snapshot), snapshot.rows(), ""
+        return *_snapshot_of(stack.enter_context(index_snapshot(run))), ""
     except (UsageError, StoreError, OSError) as error:
         return _versions_on(reader), None, str(error)
 
 
-def _versions_on(reader: StoreHistoryReader | BrokerHistoryReader) -> dict[int, Iterable[VersionEntry]]:
+def _snapshot_of(reader: StoreHistoryReader) -> tuple[dict[int, Iterable[VersionEntry]], list[Row]]:
+    """Leave out the later versions, which the reader sees if a broker moves it to a newer snapshot."""
+
+    def versions(head: Head) -> Iterable[VersionEntry]:
+        return map(_version, takewhile(lambda info: info.version <= head.version, pages(reader, head.fragment, 0)))
+
+    heads, rows = reader.heads_and_rows()
+    return {head.fragment: versions(head) for head in heads}, rows
+
+
+def _versions_on(reader: BrokerHistoryReader) -> dict[int, Iterable[VersionEntry]]:
     return {head.fragment: map(_version, pages(reader, head.fragment, 0)) for head in reader.heads()}
 
 

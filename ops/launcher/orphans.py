@@ -7,6 +7,8 @@ from typing import Final
 
 import click
 
+from isles.brokers.store.local.lease import remote_holder
+from isles.brokers.store.local.lock import StoreLock
 from isles.ops.run_dir import RunFolder
 from isles.proto.runtime.file_locks import is_locked
 from isles.workers.learner.identity import LOCK_NAME
@@ -19,7 +21,8 @@ POLL_SECONDS: Final = 0.1
 def await_orphans(folder: RunFolder) -> None:
     """Wait until the stores and checkpoint folders are free, if the last start wrote no summary.
 
-    After the timeout, the process that needs a lock reports that it is taken.
+    After the timeout, the process that needs a lock reports that it is taken. Raises StoreLockedError if the last
+    start still runs on another machine, whose locks this one may not see.
     """
     if folder.summary.exists() or not (state := folder.read_state()).num_starts:
         return
@@ -30,3 +33,5 @@ def await_orphans(folder: RunFolder) -> None:
     deadline = time.monotonic() + EXIT_SECONDS
     while any(map(is_locked, locks)) and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)
+    for store in filter(remote_holder, stores):
+        StoreLock(store).release()

@@ -1,23 +1,24 @@
 """Read a run's version history: its record, versions and blobs.
 
-A stopped run is read from its store, under the store lock and without modifying it. A live run is read through its
-broker, or from a copy of the index if a consistent snapshot is needed. A shared store is always read directly.
+A stopped run is read from its store, without locking or modifying it, so a broker may start meanwhile. A live run is
+read through its broker, or from its index if a consistent snapshot is needed. A shared store is always read directly.
 """
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar, cast
 
 from isles.brokers.core import retention
 from isles.brokers.core.ledger import REJECTED_COUNTER, run_record
 from isles.brokers.store.blobs import MissingBlobError
-from isles.brokers.store.index import DamagedEntryError
-from isles.brokers.store.local.lock import keep_writers_out
-from isles.brokers.store.places import Place, read_store, store_of
+from isles.brokers.store.errors import SnapshotLostError
+from isles.brokers.store.index import DamagedEntryError, Index
+from isles.brokers.store.local.lock import LOCK_NAME
+from isles.brokers.store.places import QUERIES_MAX, Place, query_index, read_store, store_of
 from isles.brokers.store.sqlite.snapshot import SqliteSnapshot
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME
 from isles.brokers.store.urls import IndexUrl
@@ -25,7 +26,7 @@ from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.run_dir import RunFolder
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import as_error
-from isles.proto.errors import PayloadError, StoreError, StoreLockedError, UsageError
+from isles.proto.errors import PayloadError, StoreError, UsageError
 from isles.proto.messages import (
     AskHeads,
     AskHistory,
@@ -40,6 +41,8 @@ from isles.proto.messages import (
     VersionInfo,
 )
 from isles.proto.run.record import RunRecord
+from isles.proto.runtime.digests import digest_of
+from isles.proto.runtime.file_locks import is_locked
 
 PAGE_VERSIONS_MAX: Final = 256
 """Maximum versions per request."""
@@ -85,21 +88,16 @@ class HistoryReader(Protocol):
 
 
 class StoreHistoryReader:
-    """Reads a run from its store. Not thread-safe."""
+    """Reads a run from a snapshot of its store, and from a newer one if a broker outdates that. Not thread-safe."""
 
-    def __init__(self, place: Place, *, is_snapshot: bool = False) -> None:
-        """Open a snapshot of the index. Unless `is_snapshot`, also keep the folder's blobs as they are until `close`.
-
-        Raises StoreLockedError if a broker has the lock, StoreError or UsageError if the store has no run.
-        """
+    def __init__(self, place: Place) -> None:
+        """Raises StoreError or UsageError if the store has no run."""
         self.place = str(place)
         self._source = place
         self._opened = ExitStack()
         try:
-            if isinstance(place, Path) and not is_snapshot:
-                self._opened.enter_context(keep_writers_out(place))
-            self._store = self._opened.enter_context(read_store(place))
-            record = self._entry("the run record", lambda: run_record(self._store.index))
+            self._renew()
+            record = self._entry("the run record", run_record)
             if record is None:
                 raise UsageError(f"The store {place} {NO_RUN}")
         except BaseException:
@@ -109,20 +107,25 @@ class StoreHistoryReader:
 
     @property
     def num_rejected(self) -> int:
-        return self._store.index.counter(REJECTED_COUNTER)
+        return self._query(lambda index: index.counter(REJECTED_COUNTER))
 
     def heads(self) -> tuple[Head, ...]:
-        return self._entry("the newest versions", lambda: retention.heads(self._store.index))
+        return self._entry("the newest versions", retention.heads)
 
     def rejected_rows(self) -> list[Row]:
         return [row for row in self.rows() if row.state == "rejected"]
 
     def rows(self) -> list[Row]:
-        index = self._store.index
-        return [row.shown() for learner in index.learners() for row in index.rows_of(learner.learner)]
+        return self._query(_rows)
+
+    def heads_and_rows(self) -> tuple[tuple[Head, ...], list[Row]]:
+        """Return both from the same snapshot."""
+        return self._entry("the newest versions", lambda index: (retention.heads(index), _rows(index)))
 
     def versions(self, fragment: int, first: int, num_max: int) -> Sequence[VersionInfo]:
-        index = self._store.index
+        return self._query(lambda index: self._versions(index, fragment, first, num_max))
+
+    def _versions(self, index: Index, fragment: int, first: int, num_max: int) -> Sequence[VersionInfo]:
         try:
             return index.versions(fragment, first, num_max, PAGE_BYTES_MAX)
         except UNREADABLE:
@@ -144,34 +147,54 @@ class StoreHistoryReader:
         return found
 
     def read(self, blob: BlobRef, *, bytes_max: int) -> bytes:
-        stored = self._store.index.blob(blob.digest)
+        stored = self._query(lambda index: index.blob(blob.digest))
         if stored is None:
             raise PayloadError(f"blob {blob.digest[:12]} is not in the store {self.place}")
         if stored.size_bytes > bytes_max:
             raise PayloadError(f"blob {blob.digest[:12]} has {stored.size_bytes} bytes, expected at most {bytes_max}")
         try:
-            return self._store.blobs.read(stored, 0, stored.size_bytes)
-        except MissingBlobError as error:
-            where = self._source
-            if isinstance(where, IndexUrl):  # a newer snapshot shows the caller whether the blob was pruned
-                self._opened.close()
-                self._store = self._opened.enter_context(read_store(where))
-            else:
-                where /= BLOBS_NAME
-            raise PayloadError(f"blob {blob.digest[:12]} is missing in {where}") from error
+            return self._read_blob(stored)
+        except PayloadError:
+            self._renew()  # a newer snapshot shows the caller whether the blob was pruned
+            raise
 
     def close(self) -> None:
         """Release the store. Idempotent."""
         self._opened.close()
 
-    def _entry(self, what: str, read: Callable[[], _Result]) -> _Result:
+    def _read_blob(self, blob: BlobRef) -> bytes:
         try:
-            return read()
+            data = self._store.blobs.read(blob, 0, blob.size_bytes)
+        except MissingBlobError as error:
+            where = self._source if isinstance(self._source, IndexUrl) else self._source / BLOBS_NAME
+            raise PayloadError(f"blob {blob.digest[:12]} is missing in {where}") from error
+        if digest_of(data) != blob.digest:  # a broker reuses the files of pruned blobs
+            raise PayloadError(f"blob {blob.digest[:12]} in {self.place} changed while it was read")
+        return data
+
+    def _renew(self) -> None:
+        self._opened.close()
+        self._store = self._opened.enter_context(read_store(self._source))
+
+    def _query(self, query: Callable[[Index], _Result]) -> _Result:
+        for _ in range(QUERIES_MAX - 1):
+            with suppress(SnapshotLostError):
+                return query(self._store.index)
+            self._renew()
+        return query(self._store.index)
+
+    def _entry(self, what: str, read: Callable[[Index], _Result]) -> _Result:
+        try:
+            return self._query(read)
         except UNREADABLE as error:
             raise PayloadError(
                 f"Cannot read {what} in the index of {self.place} ({type(error).__name__}). Restore the store from a "
                 "backup; nothing in it was changed."
             ) from error
+
+
+def _rows(index: Index) -> list[Row]:
+    return [row.shown() for learner in index.learners() for row in index.rows_of(learner.learner)]
 
 
 class BrokerHistoryReader:
@@ -245,7 +268,7 @@ def index_snapshot(run: Place) -> Iterator[StoreHistoryReader]:
 
     It does not block the broker. Raises UsageError if there is no store or its index cannot be read.
     """
-    with closing(StoreHistoryReader(run if isinstance(run, IndexUrl) else store_of(run), is_snapshot=True)) as reader:
+    with closing(StoreHistoryReader(run if isinstance(run, IndexUrl) else store_of(run))) as reader:
         yield reader
 
 
@@ -254,8 +277,7 @@ def check_index(run: Path) -> None:
     store = store_of(run)
     path = (store / INDEX_NAME).resolve()
     try:
-        with closing(SqliteSnapshot(path)) as snapshot:
-            found = snapshot.check_integrity()
+        found = query_index(store, lambda index: cast(SqliteSnapshot, index).check_integrity())
     except (UsageError, sqlite3.Error) as error:
         if isinstance(error, UsageError) and error.__cause__ is None:
             raise
@@ -271,14 +293,10 @@ def check_index(run: Path) -> None:
 
 def _open_place(run: Place, timeout_seconds: float, key: Path | None) -> StoreHistoryReader | BrokerHistoryReader:
     if isinstance(run, IndexUrl):
-        return StoreHistoryReader(run, is_snapshot=True)
+        return StoreHistoryReader(run)
     store = store_of(run)
-    try:
-        # Never lock the store while `isles up` runs: a restarting broker must find it unlocked.
-        if not RunFolder(run).is_locked():
-            return StoreHistoryReader(store)
-    except StoreLockedError:
-        pass
+    if not RunFolder(run).is_locked() and not is_locked(store / LOCK_NAME):
+        return StoreHistoryReader(store)
     try:
         address = (store / "address").read_text(encoding="utf-8").strip()
     except OSError as error:

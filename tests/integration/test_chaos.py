@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from isles.ops.chaos.plan import KINDS, MOMENTARY_KINDS
+from support.foreign_reader import select_from, snapshot_in_another_process
 from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
@@ -40,9 +41,14 @@ def unmet(report: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def run_with_fault(run: SmallRun, kind: str, *flags: str, **fault: Any) -> dict[str, Any]:
-    """Inject one fault, wait until all workers have contributed again, stop the run and return its report."""
+    """Inject one fault, wait until all workers have contributed again, stop the run and return its report.
+
+    Another program reads the index on the way.
+    """
     plan = write_plan(run.run_dir.with_name("plan.toml"), {"at": 1.0, "kind": kind, **fault})
     process = run.begin(*FLAGS, *flags, f"--chaos={plan}")
+    run.wait_for(process, lambda: run.count("broker", "round.committed") > 0, "the first round")
+    select_from(run.run_dir / "store")
     last = "fault.ended" if "seconds" in fault else "fault.injected"
     run.wait_for(process, lambda: run.count("chaos", last) + run.count("chaos", "fault.skipped") > 0, "the fault")
     run.wait_for_rounds(process, "us-0", "eu-0")
@@ -86,6 +92,24 @@ def test_killed_broker_loses_no_work(small_run: SmallRun) -> None:
     report = run_with_fault(small_run, "kill", process="broker")
     assert [one["child"] for one in report["restarts"]] == ["broker"]
     assert small_run.count("us-0", "learner.reset") == small_run.count("eu-0", "learner.reset") == 0
+
+
+def test_another_programs_reads_cost_a_killed_broker_no_round(small_run: SmallRun, tmp_path: Path) -> None:
+    process, store = small_run.begin(*FLAGS, "--workers=us=1"), small_run.run_dir / "store"
+    small_run.wait_for_rounds(process, "us-0")
+    select_from(store)
+    small_run.wait_for_rounds(process, "us-0")
+    with snapshot_in_another_process(store):  # it lasts through the restart
+        plan = write_plan(tmp_path / "plan.toml", {"at": 0.0, "kind": "kill", "process": "broker"})
+        assert unmet(small_run.ask("chaos", plan, "--run-dir", small_run.run_dir)) == []
+    process.send_signal(signal.SIGINT)
+    process.communicate(timeout=WAIT_SECONDS)
+    rounds = [
+        (one["fragment"], one["version"]) for one in small_run.events("broker") if one["event"] == "round.committed"
+    ]
+    assert len(set(rounds)) == len(rounds), "no version was committed twice"
+    assert (small_run.count("broker", "broker.started"), small_run.count("us-0", "learner.reset")) == (2, 0)
+    assert unmet(small_run.ask("check", small_run.run_dir)) == []
 
 
 @pytest.mark.soak

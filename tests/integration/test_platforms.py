@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.local import lock
+from isles.brokers.store.local import lease
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.sqlite.index import connect
 from isles.brokers.store.store import Store
@@ -102,7 +102,7 @@ def test_the_index_asks_for_a_full_sync(tmp_path):
 def test_a_live_index_is_read_only_on_its_own_machine(tmp_path, monkeypatch):
     boot_id, store = tmp_path / "boot_id", tmp_path / "store"
     boot_id.write_text("first\n")
-    monkeypatch.setattr(lock, "BOOT_ID", boot_id)
+    monkeypatch.setattr(lease, "BOOT_ID", boot_id)
     monkeypatch.setattr("socket.gethostname", lambda: "node-7")
     with closing(Store.open(store)):
         monkeypatch.setattr("socket.gethostname", lambda: "container")

@@ -492,6 +492,8 @@ def record(name, temporary):
         record_release(commit, source, folder, environment)
     for run, flags in KILLED_RUNS.get(name, {}).items():
         run_until_killed(folder, run, flags, environment)
+    for lease in folder.rglob("lease"):  # on another machine, a test would wait for it to expire
+        lease.unlink()
     replace_in_texts(folder, bytes(folder), PLACEHOLDER)
     for index in folder.rglob("index.sqlite"):  # it names saved models; a text of equal length keeps it valid
         index.write_bytes(index.read_bytes().replace(bytes(folder), PLACEHOLDER.ljust(len(bytes(folder)), b"_")))

@@ -1,62 +1,58 @@
-"""File lock that allows one broker process per store folder. The file names the last holder's machine."""
+"""Allow one writing process per store folder: by a file lock and, since that may hold only on one machine, a lease."""
 
 from __future__ import annotations
 
+import fcntl
 import os
-import socket
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from isles.brokers.store.errors import store_error
+from isles.brokers.store.local.lease import Lease, is_alive, remote_holder
 from isles.proto.errors import StoreLockedError, UsageError
-from isles.proto.runtime.file_locks import try_lock
+from isles.proto.runtime.file_locks import is_locked, try_lock
 
-BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+LOCK_NAME: Final = "lock"
+PROBE_SECONDS: Final = 0.005
+"""Pause for a reader that has a lock in `is_locked`, which takes microseconds."""
+PROBES_MAX: Final = 400
 
 
 class StoreLock:
-    """Holds a store folder until `release` or the end of the process, however it ends."""
+    """Holds a store folder until `release` or the end of the process, however it ends. Readers take no lock."""
 
     def __init__(self, folder: Path) -> None:
         """Create and lock the folder. Raises StoreLockedError if it is in use, or StoreError on other failures."""
+        self._lease: Lease | None = None
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            self._handle: int | None = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._handle: int | None = os.open(folder / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             text = f"The store folder {folder} cannot be used ({error}). Fix it or choose another."
             raise store_error(text, error, folder) from error
         try:
-            is_ours = try_lock(self._handle)
-        except OSError as error:
+            _lock(self._handle, folder)
+            self._lease = Lease(folder)
+        except BaseException:
             self.release()
-            text = f"the store folder {folder} cannot be locked ({error}): put it on a file system that has locks"
-            raise store_error(text, error, folder) from error
-        if not is_ours:
-            self.release()
-            raise StoreLockedError(
-                f"another broker is using the store folder {folder}: stop it, or give this one a folder of its own"
-            )
-        with suppress(OSError):  # a store on a full disk must still open
-            os.ftruncate(self._handle, 0)
-            os.write(self._handle, f"{_kernel_id()} {socket.gethostname()}".encode())
+            raise
+        with suppress(OSError):
+            os.utime(self._handle)  # monitors look at the lock only after its time has changed
+
+    def confirm(self) -> None:
+        """End the process if another machine has taken the folder over. Call it before each write."""
+        if self._lease is not None:
+            self._lease.confirm()
 
     def release(self) -> None:
         """Release the lock. Idempotent."""
+        if self._lease is not None:
+            self._lease.release()
         if self._handle is not None:
             os.close(self._handle)
             self._handle = None
-
-
-@contextmanager
-def keep_writers_out(folder: Path) -> Iterator[None]:
-    """Share the lock with other readers, and write nothing. Raises StoreLockedError if a writer has it."""
-    with ExitStack() as stack:
-        with suppress(OSError):  # no broker has used this copy, or none can
-            if not try_lock(stack.enter_context((folder / "lock").open(encoding="utf-8")), is_shared=True):
-                raise StoreLockedError(f"A broker is using the store folder {folder}.")
-        yield
 
 
 def refuse_remote_holder(folder: Path) -> None:
@@ -65,20 +61,32 @@ def refuse_remote_holder(folder: Path) -> None:
     SQLite coordinates its write-ahead log through shared memory, so a reader on another machine may see or cause
     corruption.
     """
-    with suppress(OSError), (folder / "lock").open(encoding="utf-8", errors="replace") as file:
-        kernel, _, host = file.read().partition(" ")
-        if not host or kernel == _kernel_id():
-            return
-        if not try_lock(file, is_shared=True):
-            raise UsageError(
-                f"The store {folder} is in use on another machine ({host}), and its SQLite index cannot be read safely "
-                "over a shared disk. Run this command on that machine, or stop the broker first."
-            )
+    if (holder := remote_holder(folder)) is not None and (is_locked(folder / LOCK_NAME) or is_alive(folder, holder)):
+        raise UsageError(
+            f"The store {folder} is in use on another machine ({holder.host}), and its SQLite index cannot be read "
+            "safely over a shared disk. Run this command on that machine, or stop the broker first."
+        )
 
 
-def _kernel_id() -> str:
-    """Identify this machine. Its containers have host names of their own, but can share memory."""
+def _lock(handle: int, folder: Path) -> None:
     try:
-        return BOOT_ID.read_text(encoding="ascii").strip()
-    except OSError:
-        return socket.gethostname()
+        is_ours = take_lock(handle)
+    except OSError as error:
+        text = f"the store folder {folder} cannot be locked ({error}): put it on a file system that has locks"
+        raise store_error(text, error, folder) from error
+    if not is_ours:
+        raise StoreLockedError(
+            f"another broker is using the store folder {folder}: stop it, or give this one a folder of its own"
+        )
+
+
+def take_lock(file: int) -> bool:
+    """Like `try_lock`, but outwait the shared locks with which `is_locked` tests for a holder."""
+    for _ in range(PROBES_MAX):
+        if try_lock(file):
+            return True
+        if not try_lock(file, is_shared=True):
+            break
+        fcntl.flock(file, fcntl.LOCK_UN)
+        time.sleep(PROBE_SECONDS)
+    return False

@@ -6,7 +6,6 @@ import json
 import sqlite3
 import weakref
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,7 +13,7 @@ from isles.brokers.store.errors import StoreIntegrityError, store_error
 from isles.brokers.store.index import FORMAT, FORMAT_KEY
 from isles.brokers.store.sql.index import SqlIndex
 from isles.brokers.store.sql.schema import META, SCAN_ROWS, SCHEMA, check_format, tables
-from isles.proto.errors import StoreError
+from isles.proto.errors import StoreError, StoreLockedError
 
 IN_MEMORY: Final = ":memory:"
 LOG_BYTES_KEPT: Final = 64 << 20
@@ -49,6 +48,8 @@ class SqliteIndex(SqlIndex):
             check_format(self._format(), path)
             self._db.executescript(SCHEMA)
         except sqlite3.DatabaseError as error:
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY:  # without its extended part
+                raise StoreLockedError(f"Another program has locked the index {path}. Close it.") from error
             text = (
                 f"the index {path} cannot be opened ({error}): if the file is damaged, restore the store "
                 "folder from a copy; nothing in it was changed"
@@ -83,9 +84,8 @@ class SqliteIndex(SqlIndex):
 
     def put_number(self, number: int) -> None:
         """See `isles.brokers.store.sqlite.restore_guard`."""
-        with suppress(sqlite3.OperationalError):
-            self._db.execute(f"PRAGMA user_version = {number:d}")
-            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        self._db.execute(f"PRAGMA user_version = {number:d}")
+        self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # the other modes wait for readers
 
     def close(self) -> None:
         self._db.close()

@@ -7,29 +7,31 @@ marker file named after it, which is removed on close:
     index.sqlite-wal    open-NUMBER    number in the index
     present             present        same         killed, store untouched
     present             present        different    index replaced: refused before SQLite opens it
+
+A reader's snapshot can keep the new number in the WAL. The markers of earlier starts then stay until it has arrived.
 """
 
 from __future__ import annotations
 
 import secrets
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, Protocol
 
+from isles.brokers.store.local.files import DiskFiles
 from isles.proto.errors import UsageError
 
 PREFIX: Final = "open-"
 NUMBER_BITS: Final = 31
 """The number is stored in SQLite's otherwise unused `user_version`, a signed 32-bit integer."""
-NUMBER_PLACE: Final = slice(60, 64)
-"""Position of the big-endian `user_version` in SQLite's file header."""
 
 
 class Numbered(Protocol):
     """An index that carries a number."""
 
     def put_number(self, number: int) -> None:
-        """Write the number to the main file, not just the WAL. Do nothing if the disk is full."""
+        """Write the number, also to the main file unless a reader holds that back. Never wait for one."""
 
 
 def log_of(index: Path) -> Path:
@@ -49,25 +51,43 @@ def refuse_replaced_index(index: Path) -> None:
         )
 
 
-def mark_open(index: Path, numbered: Numbered) -> None:
-    """Mark the store as open. A crash or a full disk leaves either a matching marker or none."""
-    mark_closed(index)
+def mark_open(index: Path, numbered: Numbered) -> int | None:
+    """Mark the store as open, and return its number. A crash or a full disk leaves a matching marker, or none."""
     number = 1 + secrets.randbelow((1 << NUMBER_BITS) - 1)
-    numbered.put_number(number)
-    if _number(index) == number:  # a reader of an older snapshot can block the write
+    try:
+        for one in (_number(index), number):
+            (index.parent / f"{PREFIX}{one}").touch()
+        DiskFiles().sync_folder(index.parent)
+        numbered.put_number(number)
+    except (OSError, sqlite3.OperationalError):
+        mark_closed(index)
+        return None
+    return number
+
+
+def drop_old_marks(index: Path, number: int) -> bool:
+    """Remove the markers of earlier starts if the main file has this number by now, and return whether it has."""
+    if has_arrived := _number(index) == number:
         with suppress(OSError):
-            (index.parent / f"{PREFIX}{number}").touch()
+            mark_closed(index, kept=number)
+    return has_arrived
 
 
-def mark_closed(index: Path) -> None:
+def mark_closed(index: Path, kept: int | None = None) -> None:
     """Remove the markers, once no WAL remains that could be replayed into another index."""
     for mark in index.parent.glob(f"{PREFIX}*"):
-        mark.unlink(missing_ok=True)
+        if mark.name != f"{PREFIX}{kept}":
+            mark.unlink(missing_ok=True)
 
 
 def _number(index: Path) -> int:
-    try:
-        with index.open("rb") as file:
-            return int.from_bytes(file.read(NUMBER_PLACE.stop)[NUMBER_PLACE], "big")
-    except OSError:
-        return 0
+    """Read the number in the main file, without the WAL.
+
+    Only SQLite may open the file. POSIX drops all of a process's locks on a file when it closes any descriptor of it,
+    so SQLite puts off closing its own. Without those locks, the next program to read the index deletes the live WAL.
+    """
+    uri = f"{index.resolve().as_uri()}?immutable=1"
+    with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as database:
+        database.execute("PRAGMA writable_schema=ON")  # or a file that a checkpoint was extending counts as damaged
+        return int(database.execute("PRAGMA user_version").fetchone()[0])
+    return 0

@@ -302,7 +302,7 @@ def test_a_history_reader_learns_that_a_missing_blob_was_pruned(cluster, record,
     store.index.put_value(RUN_RECORD, record.model_dump_json().encode())
     info = VersionInfo(fragment=0, version=1, parameters_digest="0" * 64, update=BLOB)
     store.index.put_version(info, CommitStats("", 1, 1, 1.0, 0))
-    reader = closed(StoreHistoryReader(run.place, is_snapshot=True))
+    reader = closed(StoreHistoryReader(run.place))
     store.index.put_not_retained(0, 1)
     store.blobs.delete(BLOB.digest)
     store.close()

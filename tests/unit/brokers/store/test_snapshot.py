@@ -14,7 +14,9 @@ from isles.brokers.store.index import RUN_RECORD
 from isles.brokers.store.places import read_store
 from isles.brokers.store.store import INDEX_NAME, Store
 from isles.ops.admin import store_copy
+from isles.ops.monitor.history_reader import check_index
 from isles.proto.errors import UsageError
+from support.foreign_reader import select_from
 from support.wait import WAIT_SECONDS
 
 WRITER = """
@@ -145,3 +147,28 @@ def test_a_missing_table_is_empty(folder):
     with read_store(folder) as store:
         assert store.index.telemetry() == []
     assert files(folder) == before
+
+
+@pytest.mark.parametrize("read_here", [lambda _: None, check_index], ids=["broker", "broker that also reads"])
+def test_another_programs_select_loses_no_later_commit(folder, read_here):
+    with closing(Store.open(folder)) as broker:
+        broker.index.put_value("key", b"second")
+        read_here(folder)
+        select_from(folder)
+        broker.index.put_value("key", b"third")
+        assert subprocess.check_output([sys.executable, "-c", READER, folder], timeout=WAIT_SECONDS) == b"third\n"
+
+
+def test_a_second_snapshot_in_a_process_leaves_the_first_its_locks(folder):
+    with ExitStack() as running:
+        running.enter_context(writer(folder))("second")
+        (folder / f"open-{number_of(folder)}").touch()  # as a broker does. Each snapshot then reads that number.
+        with read_store(folder):
+            check_index(folder)
+            running.close()
+            assert (folder / f"{INDEX_NAME}-wal").exists(), "the writer has taken itself for the last connection"
+
+
+def number_of(folder):
+    with closing(sqlite3.connect(folder / INDEX_NAME)) as database:
+        return database.execute("PRAGMA user_version").fetchone()[0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import sqlite3
 import time
 from collections.abc import Iterator
@@ -319,6 +320,15 @@ def test_the_broker_of_a_store_that_is_in_use_is_asked(store: Path) -> None:
             pass
     finally:
         opened.close()
+
+
+def test_a_reader_lets_a_broker_start_and_follows_its_changes(store: Path) -> None:
+    os.utime(store / "index.sqlite", (0, 0))
+    with open_history(store, None, 0.1) as reader:
+        assert [head.version for head in reader.heads()] == [3]
+        with closing(Store.open(store)) as broker, broker.index.transaction():
+            broker.index.put_version(make_version(4, ("us-0",), NEW), CommitStats("4" * 16, 0, 1, 1.0, 0))
+        assert [info.version for info in reader.versions(0, 0, 64)] == [0, 1, 2, 3, 4]
 
 
 def test_snapshot_of_a_live_store_is_consistent_and_blocks_no_writer(store: Path) -> None:

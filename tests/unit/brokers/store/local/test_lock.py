@@ -33,3 +33,11 @@ def test_a_released_lock_can_be_taken_again(tmp_path: Path) -> None:
         StoreLock(tmp_path)
     held.release()
     StoreLock(tmp_path).release()
+
+
+def test_a_reader_that_is_testing_the_lock_does_not_fail_a_start(tmp_path: Path, monkeypatch) -> None:
+    with (tmp_path / "lock").open("w") as probe:
+        fcntl.flock(probe, fcntl.LOCK_SH)
+        monkeypatch.setattr("time.sleep", lambda _: probe.close())
+        StoreLock(tmp_path).release()
+        assert probe.closed
