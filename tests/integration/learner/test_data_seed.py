@@ -116,7 +116,9 @@ class ResumableLoader(DataLoader):
         return itertools.islice(self._get_iterator(), self.position, None)
 
 
-def test_a_resumable_loader_has_each_workers_own_order_and_continues_it_after_a_restart(cluster):
+def test_a_resumable_loader_has_each_workers_own_order_and_continues_it_after_a_restart(make_cluster):
+    cluster = make_cluster()
+
     def order(name, position=0):
         loader = ResumableLoader(ROWS, 10, sampler=DistributedSampler(ROWS, 1, 0))
         loader.load_state_dict({"position": position})
