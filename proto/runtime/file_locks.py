@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,6 +17,10 @@ from typing import IO, Any, Final
 
 NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP})
 """Error numbers of file systems that do not support locks."""
+PROBE_SECONDS: Final = 0.005
+"""Pause for a reader that has a lock in `is_locked`, which takes microseconds."""
+PROBES_MAX: Final = 400
+"""Pauses after which a shared lock counts as a holder's."""
 
 
 def try_lock(file: int | IO[Any], *, is_shared: bool = False) -> bool:
@@ -29,6 +34,18 @@ def try_lock(file: int | IO[Any], *, is_shared: bool = False) -> bool:
     except BlockingIOError:
         return False
     return True
+
+
+def take_lock(file: int | IO[Any]) -> bool:
+    """Like `try_lock`, but outwait the shared locks with which `is_locked` tests for a holder."""
+    for _ in range(PROBES_MAX):
+        if try_lock(file):
+            return True
+        if not try_lock(file, is_shared=True):
+            break
+        fcntl.flock(file, fcntl.LOCK_UN)
+        time.sleep(PROBE_SECONDS)
+    return False
 
 
 def wait_for_lock(file: int | IO[Any], *, is_shared: bool = False) -> None:

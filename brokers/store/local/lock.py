@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -12,12 +10,9 @@ from typing import Final
 from isles.brokers.store.errors import store_error
 from isles.brokers.store.local.lease import Lease, is_alive, remote_holder
 from isles.proto.errors import StoreLockedError, UsageError
-from isles.proto.runtime.file_locks import is_locked, try_lock
+from isles.proto.runtime.file_locks import is_locked, take_lock
 
 LOCK_NAME: Final = "lock"
-PROBE_SECONDS: Final = 0.005
-"""Pause for a reader that has a lock in `is_locked`, which takes microseconds."""
-PROBES_MAX: Final = 400
 
 
 class StoreLock:
@@ -78,15 +73,3 @@ def _lock(handle: int, folder: Path) -> None:
         raise StoreLockedError(
             f"another broker is using the store folder {folder}: stop it, or give this one a folder of its own"
         )
-
-
-def take_lock(file: int) -> bool:
-    """Like `try_lock`, but outwait the shared locks with which `is_locked` tests for a holder."""
-    for _ in range(PROBES_MAX):
-        if try_lock(file):
-            return True
-        if not try_lock(file, is_shared=True):
-            break
-        fcntl.flock(file, fcntl.LOCK_UN)
-        time.sleep(PROBE_SECONDS)
-    return False

@@ -45,6 +45,7 @@ class Deadline:
     def forget_signal(self) -> None:
         """Let the next signal count as the first, because the script has caught Ctrl-C and trains again."""
         self._first.clear()
+        self.error_code = 0
 
     def note_sigterm(self) -> None:
         """Start the wait for the step, or exit at once if this is a second request."""
@@ -66,7 +67,6 @@ class Deadline:
         while self._timers:
             self._timers.popitem()[1].cancel()
         self.forget_signal()
-        self.error_code = 0
 
     def leave(self, gate: StepGate, timeout_seconds: float | None = None) -> None:
         """Submit and save a learner. Report an error instead of raising it, since the stop must go on."""

@@ -274,7 +274,7 @@ def _interrupt(main: threading.Thread, number: int, error: SystemExit) -> None:
         DEADLINE.exit(number)
     _PROCESS.exit, ends_at = error, time.monotonic() + deadline.CLEAN_UP_SECONDS
     signal.pthread_kill(main.ident, number)
-    while _PROCESS.exit is not None and time.monotonic() < ends_at:
+    while _PROCESS.exit is error and time.monotonic() < ends_at:
         time.sleep(POLL_SECONDS)
 
 
