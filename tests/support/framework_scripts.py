@@ -39,7 +39,8 @@ class Script:
     """`cluster=None` trains without isles. `stop_at` stops as an early-stopping callback would, with a checkpoint."""
 
     def __init__(self, folder, cluster, name="us-0", *, size=50, rows=None, scheduler=None, stop_at=None, **options):
-        self.folder, self.stop_at, self.scheduler = folder, stop_at, scheduler
+        self.folder = folder if name in ("us-0", None) else folder / name  # workers may not share one
+        self.stop_at, self.scheduler = stop_at, scheduler
         self.rows = make_rows(size) if rows is None else rows
         self.net, self.rates, self.callbacks = Net(), [], []
         self.validated = []

@@ -19,8 +19,9 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
 from isles.workers.integrations.loaders import batch_rule, count_text_tokens, indivisible
+from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.script import Script, ScriptData
-from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
+from isles.workers.integrations.session import FrameworkSession, check_options
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.integrations.staged_training import check_stages
 from isles.workers.learner import Learner
@@ -118,6 +119,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             world_size=trainer.world_size,
             on_rollback=lambda: _reset_patience(trainer),
             tokenizer=_tokenizer_of(trainer, module),
+            folders=[str(one.dirpath) for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", None)],
         )
         # Lightning's own handler stops the ranks at different points, from which they cannot submit their work.
         script_handler = trainer._signal_connector._original_handlers.get(signal.SIGTERM)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -81,6 +81,10 @@ class Script:
     tokenizer: object = None
     order_seed: int | None = None
     """If the framework has restored its position in the script's own loader, the `order_seed` of that session."""
+    fingerprints: Mapping[str, str] = field(default_factory=dict)
+    """Further values for `check_script`."""
+    folders: Sequence[str] = ()
+    """Where the framework saves checkpoints."""
 
     def work_in(self, num_steps: int) -> int:
         """Return the work of the first steps: their examples if those are known, else their number."""

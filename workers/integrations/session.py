@@ -5,15 +5,14 @@ from __future__ import annotations
 import inspect
 import time
 import warnings
-from collections.abc import Callable, Mapping
-from pathlib import Path
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import torch
 from torch import distributed
 from torch.utils.data import DataLoader
 
-from isles.proto.errors import UsageError
+from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import STREAM_SOURCES, Budget, RunRecord, Scalar
 from isles.proto.run.script_differences import LENGTH
@@ -29,12 +28,13 @@ from isles.workers.integrations.loaders import (
     mean_tokens,
     with_batches,
 )
+from isles.workers.integrations.output_folders import FolderClaim
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.site_validation import CallbackValidation
 from isles.workers.integrations.stream_files import RULES
 from isles.workers.learner import Learner
-from isles.workers.learner.environment import default_budget, worker_settings
+from isles.workers.learner.environment import default_budget
 from isles.workers.learner.loader_signals import shield_spawned_workers
 from isles.workers.learner.loop.generators import ScriptGenerators
 from isles.workers.learner.loop.run_schedule import RunSchedule
@@ -55,12 +55,6 @@ def check_options(options: Mapping[str, Any]) -> None:
     inspect.signature(Learner).bind(None, None, **options)
 
 
-def own_folder(folder: str) -> str:
-    """Append the environment's learner ID, if any, so that copies of one command do not save to one folder."""
-    name = worker_settings("id").id
-    return f"{folder.rstrip('/')}/{name}" if name and Path(folder).name != name else folder
-
-
 class _ScriptLearner(Learner):
     """A learner whose budget may come from a script, and then covers only the steps that the script has left."""
 
@@ -73,8 +67,16 @@ class _ScriptLearner(Learner):
         schedule = script.schedulers[0].fingerprints(script.num_steps) if script.schedulers else {}
         if self.script_examples:
             schedule[LENGTH] = f"{self.script_examples} examples"
-        self._options.tokenizer, self._options.schedule = script.tokenizer, schedule
+        self._options.tokenizer, self._options.schedule = script.tokenizer, {**schedule, **script.fingerprints}
         self._options.is_resumed_by_script = script.first_step > 0
+
+    def claim(self, folders: Sequence[str]) -> None:
+        """Reserve the first rank's output folders. Raises ConfigError if another worker has one. Collective."""
+        is_checked = self._local.is_started and self.record.has_strict_checks
+        claim = FolderClaim(self, folders if is_checked else (), is_named=bool(self._options.hello.id))
+        self._checks.add(claim)
+        if refusal := self.broadcast(claim.refusal):
+            raise ConfigError(refusal)
 
     def _await_peers(self) -> None:
         """Do nothing: the session calls `await_last_work` between its steps."""
@@ -144,6 +146,7 @@ class FrameworkSession:
         self.validation = CallbackValidation(learner)
         self._can_validate = PRIVATE_SITES in learner.record.features or learner.record.shares_validation
         try:
+            learner.claim(script.folders)
             recorded = learner.record.task_settings
             self.tokens_per_example = 0 if script.data is None else int(recorded.get(EXAMPLE_TOKENS) or 0)
             """What every example counts for if the budget came from a script; 0 if the batches must be counted."""

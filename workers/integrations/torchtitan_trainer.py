@@ -17,9 +17,10 @@ from torchtitan.tools.logging import init_logger
 from torchtitan.trainer import Trainer
 
 from isles.proto.errors import BrokerLostError, UsageError
+from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.packed_stream import PackedStream, RankDocuments
 from isles.workers.integrations.script import Script
-from isles.workers.integrations.session import FrameworkSession, own_folder
+from isles.workers.integrations.session import FrameworkSession
 from isles.workers.learner import private_names
 from isles.workers.learner.loop.schedulers import DrivenScheduler
 from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
@@ -106,6 +107,7 @@ class IslesTrainer(Trainer):  # type: ignore[misc]
             num_steps=self.config.training.steps,
             world_size=distributed.get_world_size(),
             tokenizer=self.tokenizer,
+            folders=[self.config.dump_folder],
         )
         self._session = session = FrameworkSession(script, {}, read_signal=lambda: self._signals.received)
         self._signals.replace_sigterm(None)

@@ -17,16 +17,18 @@ from isles.proto.errors import BrokerLostError, UsageError
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.integrations.loss_parameters import with_loss_parameters
+from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.own_samplers import is_from, is_plain
 from isles.workers.integrations.script import Groups, Script, ScriptData
 from isles.workers.integrations.script_stream import ScriptStream
-from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
+from isles.workers.integrations.session import FrameworkSession, check_options
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.learner import Learner, private_names
-from isles.workers.learner.comm.fingerprints import find_tokenizer
+from isles.workers.learner.comm.fingerprints import REFERENCE, SYNCED_REFERENCE, find_tokenizer
 from isles.workers.learner.loop.reshuffling import reshuffle, warn_of_fixed_order
 from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
 from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
+from isles.workers.learner.tensors.sketches import model_sketch
 
 UNREPORTED_SUFFIXES: Final = (
     "epoch",
@@ -105,6 +107,8 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
                 objects.get("processing_class"), getattr(_calling_trainer(), "data_collator", None)
             ),
             order_seed=state.stateful_callbacks.get(ORDER_KEY, 0) if has_position else None,
+            fingerprints=self._describe_reference(args, model),
+            folders=[] if args.save_strategy == "no" else [args.output_dir],
         )
         self._signals = signals = DeferredSignals(inspect.unwrap(Trainer.train).__code__)
         options = _describe_site(args, loader) | self._options if self._private_data else self._options
@@ -207,6 +211,16 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             raise UsageError("IslesCallback has no Learner yet. Call trainer.train() first.")
         return self._session
 
+    def _describe_reference(self, args: Any, model: Any) -> dict[str, str]:
+        """Identify TRL's reference model. With an adapter there is none: the frozen weights serve, and are compared."""
+        reference = getattr(_calling_trainer(), "ref_model", None)
+        is_untrained = self._session is None and not self._is_resuming and not hasattr(model, "peft_config")
+        if reference is None and is_untrained and getattr(args, "precompute_ref_log_probs", False):
+            reference = model
+        if getattr(args, "sync_ref_model", False):
+            return {SYNCED_REFERENCE: ""}
+        return {} if reference is None else {REFERENCE: model_sketch(reference)}
+
     def _leave_if_stopping(self, control: Any) -> None:
         """Leave as soon as a stop is known: `load_best_model_at_end` replaces the weights before `on_train_end`."""
         if control.should_training_stop and self._session is not None:
@@ -306,12 +320,6 @@ def _check_supported(args: Any, state: Any, optimizer: Any) -> None:
     ):
         if is_used:
             raise UsageError(f"IslesCallback does not support {what}. {remedy}.")
-    if getattr(args, "sync_ref_model", False):
-        warnings.warn(
-            "With sync_ref_model, each worker updates its own reference model by its own steps, so the workers' "
-            "references differ. Set sync_ref_model=False to give all of them the same one.",
-            stacklevel=2,
-        )
 
 
 def _describe_site(args: Any, loader: Any) -> dict[str, int]:

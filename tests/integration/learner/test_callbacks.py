@@ -22,7 +22,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
 
 from isles import Budget, SyncSettings
-from isles.proto.errors import BrokerLostError, ManifestMismatchError, UsageError
+from isles.proto.errors import BrokerLostError, ConfigError, ManifestMismatchError, UsageError
 from isles.proto.messages import AskStatus, LowerBudget, RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from support.ports import free_address
@@ -480,6 +480,37 @@ def test_a_trainer_saves_and_resumes_in_its_own_folder(scripts, make_cluster, tm
         scripts.TransformersScript(out, cluster, size=48, stop_at=3).train()
     assert len(scripts.TransformersScript(out, cluster, size=48).train(resume=True).rates) == 9
     assert set(out.glob("*/*")) == {out / "us-0/checkpoint-3", out / "us-0/checkpoint-12"}
+
+
+def test_a_second_worker_may_not_save_in_the_same_folder(scripts, make_cluster, tmp_path):
+    cluster, out = make_cluster(), tmp_path / "out"
+    for _ in range(2):
+        with leaves_early():
+            scripts.TransformersScript(out, cluster, stop_at=1).train()
+    for name in ("eu-0", None):
+        second = scripts.TransformersScript(out, cluster, name)
+        second.folder = out
+        with pytest.raises(ConfigError, match=r"Another worker .* saves its checkpoints in .*out,.*own output folder"):
+            second.train()
+    assert scripts.TransformersScript(out, make_cluster(), None).train().rates  # another run
+
+
+def test_workers_without_a_name_may_use_one_folder_only_in_turn(scripts, make_cluster, tmp_path):
+    def train(*callbacks):
+        script = scripts.TransformersScript(tmp_path / "out", cluster, None, stop_at=1)
+        script.callbacks += callbacks
+        with leaves_early():
+            return script.train()
+
+    class StartsAnother(scripts.transformers.TrainerCallback):
+        def on_step_begin(self, *_, **__):
+            other = scripts.TransformersScript(tmp_path / "out", cluster, None)
+            with pytest.raises(ConfigError, match="own output folder"):
+                other.train()
+
+    cluster = make_cluster()
+    assert train(StartsAnother()).rates
+    assert train().rates
 
 
 def test_lightning_saves_in_its_own_folder(scripts, make_cluster, tmp_path, monkeypatch):

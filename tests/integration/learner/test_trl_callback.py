@@ -3,6 +3,7 @@
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -10,6 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from isles import Budget
+from isles.proto.errors import ManifestMismatchError
 from support.wait import WAIT_SECONDS
 
 pytestmark = [
@@ -123,7 +125,38 @@ def test_dpo_counts_both_answers_without_padding(scripts, cluster, tmp_path):
     assert joined.tokens == 3 * [2 * (3 + 4)]
 
 
-@pytest.mark.filterwarnings("error:.*references differ")
-def test_a_moving_reference_model_is_reported(grpo, cluster):
-    with pytest.raises(UserWarning, match="references differ"):
-        grpo(cluster).train(max_steps=1, beta=0.1, sync_ref_model=True)
+def test_only_one_worker_may_move_its_reference_model(grpo, cluster):
+    for _ in range(2):
+        assert grpo(cluster, stop_at=1).train(beta=0.1, sync_ref_model=True).rates
+    with pytest.raises(ManifestMismatchError, match=r"sync_ref_model, and in run .* that is us-0.*=False"):
+        grpo(cluster, "eu-0").train(beta=0.1, sync_ref_model=True)
+
+
+@pytest.mark.parametrize("is_precomputed", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_the_reference_model_may_differ_only_in_its_type(scripts, cluster, tmp_path, is_precomputed):
+    def train(name, change):
+        script = scripts.DpoScript(tmp_path, cluster, name, stop_at=1)
+        change(script.model.lm_head.weight.data)
+        script.model.save_pretrained(script.folder / "base")
+        return script.train(precompute_ref_log_probs=is_precomputed)
+
+    train("us-0", lambda _: None)
+    assert train("us-1", lambda weight: weight.copy_(weight.bfloat16())).rates
+    with pytest.raises(ManifestMismatchError, match="reference model has other weights"):
+        train("eu-0", lambda weight: weight.add_(1e-3))
+
+
+@pytest.mark.parametrize("target_rank", [2, 4])
+def test_only_one_worker_may_prune_an_adapter(cluster, target_rank):
+    from peft import AdaLoraConfig, get_peft_model
+
+    def join(name):
+        torch.manual_seed(0)
+        config = AdaLoraConfig(init_r=4, target_r=target_rank, target_modules=["0"], total_step=9)
+        with cluster.make(name, model=get_peft_model(torch.nn.Sequential(torch.nn.Linear(4, 1)), config)) as toy:
+            toy.learner.drain(0)
+
+    join("us-0")
+    join("us-0")
+    with pytest.raises(ManifestMismatchError, match=r"AdaLoRA.*init_r") if target_rank < 4 else nullcontext():
+        join("eu-0")

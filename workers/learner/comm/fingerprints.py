@@ -19,6 +19,7 @@ from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
 from isles.workers.learner.tensors.names import named_tensors
+from isles.workers.learner.tensors.sketches import is_same_model
 
 LORA_SCALE: Final = "lora_scale"
 VOCABULARY: Final = "vocabulary"
@@ -29,6 +30,15 @@ REFUSALS: Final = {
     "the run. Load the same tokenizer on every worker, and add tokens in the same order.",
 }
 """Key of `RunRecord.fingerprints` -> the error for another value. Runs store the values, so their form is fixed."""
+REFERENCE: Final = "reference model"
+ADALORA: Final = "AdaLoRA"
+SYNCED_REFERENCE: Final = "sync_ref_model"
+ONE_WORKER_ONLY: Final = {
+    ADALORA: "each would prune by its own steps and scores, and the adapter would miss its rank. Use LoraConfig, or "
+    "set init_r to target_r",
+    SYNCED_REFERENCE: "each would update its own reference model by its own steps. Set sync_ref_model=False",
+}
+"""What several workers cannot share -> why, and the remedy. The fingerprint is the ID of the worker that does it."""
 
 
 def short_digest(value: object) -> str:
@@ -68,6 +78,19 @@ def check_script(record: RunRecord, script: Mapping[str, str]) -> None:
             f"This worker's {key} is {script[key]}, but that of run {record.run} is "
             f"{printable(record.fingerprints[key])}, so the workers would train different models. On every worker, "
             f"{REMEDIES[key]}."
+        )
+    unequal = {key for key, value in script.items() if record.fingerprints.get(key, value) != value}
+    for key in sorted(unequal & ONE_WORKER_ONLY.keys()):
+        first = printable(record.fingerprints[key])
+        raise ManifestMismatchError(
+            f"Only one worker can train with {key}, and in run {record.run} that is {first}. With several, "
+            f"{ONE_WORKER_ONLY[key]}, in a new run. To take over from that worker, pass learner={first!r}."
+        )
+    may_differ = REFERENCE not in unequal or record.past_budgets  # a second stage may start from the first one's result
+    if not (may_differ or is_same_model(script[REFERENCE], record.fingerprints[REFERENCE])):
+        raise ManifestMismatchError(
+            f"This worker's reference model has other weights than that of run {record.run}, so the workers would "
+            "minimise different losses. Give every worker the same model, or pass the same ref_model."
         )
 
 

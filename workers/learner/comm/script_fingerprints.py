@@ -1,9 +1,9 @@
-"""Describe a script's learning rate, RoPE and chat template for `script_differences`, by their effect."""
+"""Describe a script's learning rate, RoPE, chat template and adapters for `check_script`, by their effect."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.run.script_differences import RATE, ROPE, TEMPLATE
-from isles.workers.learner.comm.fingerprints import find_tokenizer, short_digest
+from isles.workers.learner.comm.fingerprints import ADALORA, find_tokenizer, short_digest
 from isles.workers.learner.tensors.inspection import has_memory
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
 
@@ -24,12 +24,21 @@ def script_fingerprints(
     model: nn.Module, optimizers: Sequence[Optimizer], local_tensors: Sequence[str], tokenizer: Any
 ) -> dict[str, str]:
     """Return the values that can be seen. Without `tokenizer`, one that the model holds is used."""
+    local = set(map(id, find_local_tensors(model, local_tensors)))
     found = {
-        RATE: _range(_rates(optimizers, set(map(id, find_local_tensors(model, local_tensors))))),
+        RATE: _range(_rates(optimizers, local)),
         ROPE: _range(_wavelengths(model)),
         TEMPLATE: _template(find_tokenizer(tokenizer, *model.modules())),
     }
-    return {key: value for key, value in found.items() if value}
+    return {key: value for key, value in found.items() if value} | ({ADALORA: ""} if _prunes(model, local) else {})
+
+
+def _prunes(model: nn.Module, local: set[int]) -> bool:
+    """Return whether the model has one of peft's AdaLoRA adapters that is shared, and is to lose ranks."""
+    tables = [table for one in model.modules() if isinstance(table := vars(one).get("peft_config"), Mapping)]
+    configs = [one for table in tables for one in table.values() if getattr(one, "peft_type", None) == "ADALORA"]
+    scores = (one for name, one in model.named_parameters() if "lora_E" in name and one.requires_grad)
+    return any(one.init_r > one.target_r for one in configs) and not local.issuperset(map(id, scores))
 
 
 def _range(values: Iterable[float]) -> str:

@@ -75,7 +75,7 @@ class Options:
     tokenizer: object = None
     """Set by a callback whose framework has one."""
     schedule: Mapping[str, str] = field(default_factory=dict)
-    """The fingerprints of the script's schedule."""
+    """The fingerprints of the script's schedule, and of what else only a callback can see."""
     is_resumed_by_script: bool = False
     """Set by a callback whose framework has loaded its own checkpoint, and with it the local tensors."""
     asks_for_validation: bool = False

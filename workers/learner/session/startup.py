@@ -31,7 +31,7 @@ from isles.workers.learner.checkpoint import (
     read_counters,
     write_record,
 )
-from isles.workers.learner.comm.fingerprints import check_corpus, check_script
+from isles.workers.learner.comm.fingerprints import ONE_WORKER_ONLY, check_corpus, check_script
 from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times, with_origin
 from isles.workers.learner.comm.join_progress import await_heads
 from isles.workers.learner.comm.learner_id import acquire_identity
@@ -158,7 +158,9 @@ class Startup:
         resumes = "" if folder is None else origin_of(folder)[0]
         check_optimizer(options.model, *options.optimizers)
         found = script_fingerprints(options.model, options.optimizers, options.local_tensors, options.tokenizer)
-        self._hello = self._hello.changed(fingerprints={**found, **options.schedule})
+        found |= options.schedule
+        found |= dict.fromkeys(found.keys() & ONE_WORKER_ONLY.keys(), self._name)
+        self._hello = self._hello.changed(fingerprints=found)
         self._connection = self._connect()
         self._connection.warnings = LinkWarnings("worker", self.log, options.clock.now())
         if folder is not None:

@@ -12,17 +12,22 @@ import math
 import struct
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from typing import Any, Final
 
 import numpy as np
 import torch
+from torch import nn
 
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import MANIFEST_CHARACTERS_MAX
 from isles.proto.runtime.cores import available_cores
 from isles.proto.runtime.digests import digest_of
+from isles.workers.learner.tensors.dtensors import is_dtensor
+from isles.workers.learner.tensors.names import named_tensors
+from isles.workers.learner.tensors.samples import sample
 
 DTYPES: Final = frozenset({"float32", "bfloat16", "float16"})
 NUM_SUMS: Final = 16
@@ -62,6 +67,27 @@ def matched_specs(specs: Sequence[TensorSpec], read: Read, manifest: Manifest, s
                 break
             found[own.name] = theirs
     return list(found.values())
+
+
+def model_sketch(model: nn.Module) -> str:
+    """Sketch a sample of all parameters of a model outside the run. Collective if it is sharded."""
+    parts = [torch.zeros(1, device="cpu")]
+    for _, tensor in sorted(named_tensors(model).items()):
+        if isinstance(tensor, nn.Parameter) and not tensor.is_meta:
+            values = tensor.detach()
+            whole = values.to(values.device_mesh.device_type).full_tensor() if is_dtensor(values) else values
+            parts.append(sample(whole).cpu().float())
+    joined = torch.cat(parts)
+    return f"{len(joined)} {base64.b64encode(_sketch(joined)).decode()}"
+
+
+def is_same_model(own: str, other: str) -> bool:
+    """Return whether two results of `model_sketch` are of one checkpoint, in whatever floating-point types."""
+    (size, sketch), (other_size, _, other_sketch) = own.split(), other.partition(" ")
+    with suppress(ValueError, struct.error):  # `other` is from a peer
+        one, two = (SKETCH.unpack(base64.b64decode(text)) for text in (sketch, other_sketch))
+        return size == other_size and (one[0] == two[0] or _is_copy(one, two, int(size)))  # a model may mix types
+    return False
 
 
 def _has_sketch(spec: TensorSpec) -> bool:
