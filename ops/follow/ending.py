@@ -7,18 +7,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from isles.ops.follow.outcome import End, Failure, Finishing, Situation, decide
+from isles.ops.follow.outcome import End
 from isles.ops.format import percent
+from isles.ops.monitor.end_rules import SETTLE_SECONDS, Finishing, Situation, decide, failure_of, unfinished_situation
 from isles.ops.monitor.health import cooldown_text
 from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.view import RunView, TimelineEvent
-from isles.proto.messages import ProcessInfo, Status
+from isles.proto.messages import Status
 from isles.proto.observability.validation import early_stop_text
 from isles.proto.run.record import RunRecord
 from isles.workers.trainer.optim.lr_schedule import warmup_end
 
-SETTLE_SECONDS: Final = 15.0
-"""A failure must last this long. Workers that were started together report within it."""
 LEAVE_SECONDS: Final = 60.0
 """Longest wait for the learners of a final model to leave."""
 VALIDATION_SECONDS: Final = 900.0
@@ -52,7 +51,9 @@ class EndingWatch:
         if (finished := _finished_key(status)) and finished != self._key:
             self._key, self._since = finished, now
         finishing = _finishing(view, status, now - self._since) if finished else None
-        situation = Situation(finishing, missing_sites=status.sites_missing) if finished else _unfinished(status)
+        situation = (
+            Situation(finishing, missing_sites=status.sites_missing) if finished else unfinished_situation(status)
+        )
         if (verdict := decide(situation)) is None:
             self._key = ""
             return None
@@ -60,7 +61,7 @@ class EndingWatch:
         ended = f"the script ended in round {_final_round(status)}"
         if (key := finished or culprit or ended) != self._key:
             self._key, self._since = key, now
-        warnings = tuple(f"{_failure(one).text}." for one in abandoned(status) if _failure(one).name != culprit)
+        warnings = tuple(f"{failure_of(one).text}." for one in abandoned(status) if failure_of(one).name != culprit)
         has_lost_evaluator = bool(finished) and not _is_validated(view.events, status)
         awaited = verdict.awaited
         if not finished and now - self._since < SETTLE_SECONDS:
@@ -89,11 +90,6 @@ def early_end_text(status: Status, record: RunRecord | None = None) -> str:
     return ""
 
 
-def _failure(process: ProcessInfo, prefix: str = "") -> Failure:
-    """Name a failure by its time, which tells it from the next one of the same process."""
-    return Failure(f"failed at {process.seen_unix}", prefix + process.report.text.rstrip(". "))
-
-
 def _final_round(status: Status) -> int:
     return status.totals.rounds_committed
 
@@ -104,45 +100,11 @@ def _finished_key(status: Status) -> str:
     return f"finished in round {_final_round(status)}" if is_final else ""
 
 
-def _unfinished(status: Status) -> Situation:
-    """Describe a run whose model is not final."""
-    if status.outer_failure is not None:
-        return Situation(vital_failure=_failure(status.outer_failure))
-    failures = [one for one in abandoned(status) if one.report.role == "worker"]
-    workers = [one for one in running(status) if one.report.role == "worker"]
-    if status.run_state is not None and status.run_state.is_finished:
-        return Situation()
-    if not workers and not any(one.is_live for one in status.learners) and _have_scripts_ended(status):
-        return Situation(has_script_ended=True, missing_sites=status.sites_missing)
-    if not failures:
-        return Situation()
-    regions = {one.report.region for one in workers}
-    is_waiting = bool(workers) and all(one.report.is_waiting for one in workers)
-    site = next((one for one in failures if is_waiting and one.report.region not in regions), None)
-    known = {one.report.learner for one in (*workers, *failures)}
-    others = [one for one in status.learners if one.learner not in known]
-    ended = [one.seen_unix for one in status.processes if one.report.role == "worker" and one not in workers]
-    ended += [one.last_seen_unix for one in others if not one.is_live]
-    return Situation(
-        # If the last worker to end was stopped instead, as in scaling to zero, more may come.
-        worker_failure=None if max(ended) > failures[-1].seen_unix else _failure(failures[-1]),
-        num_workers=len(workers) + sum(one.is_live for one in others),
-        num_required=status.num_required,
-        site_failure=_failure(site, f"the other workers wait for region {site.report.region}: ") if site else None,
-    )
-
-
 def awaits_workers_validation(view: RunView) -> bool:
     """Return whether a worker is validating, or a live site has yet to report on the final model."""
     if view.status is not None and any(one.is_live and one.is_validating for one in view.status.learners):
         return True
     return any(site.num_live and site.validation and not site.is_final for site in view.sites)
-
-
-def _have_scripts_ended(status: Status) -> bool:
-    """Return whether the last worker to end was a script that returned, and not one that was stopped or has failed."""
-    workers = [one for one in status.processes if one.report.role == "worker"]
-    return bool(workers) and max(workers, key=lambda one: one.seen_unix).report.state == "ended"
 
 
 def _finishing(view: RunView, status: Status, seconds: float) -> Finishing:

@@ -3,9 +3,9 @@
 Events: ChildExited, Busy, Observed, HostChanged, Interrupted, Misconfigured, Finalized, Tick.
 Instructions: Start, Terminate, Kill, Finalize, End.
 
-`Child.plan_restart` decides when a child that died starts again, or that it is given up, and `outcome.decide` whether
-the run has ended. Two waits are unbounded: for a script that has left a finished run, and may be evaluating or saving
-its model, and for another machine while no learner is live.
+`Child.plan_restart` decides when a child that died starts again, or that it is given up, and `end_rules.decide`
+whether the run has ended. Two waits are unbounded: for a script that has left a finished run, and may be evaluating or
+saving its model, and for another machine while no learner is live.
 
 A worker on a host starts only while the host is connected. While it is not, the worker is taken to train on, and no
 shutdown waits for it.
@@ -22,7 +22,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from isles.ops.follow.outcome import End, Failure, Finalized, Finishing, Situation, Status, decide
+from isles.ops.follow.outcome import End, Finalized
+from isles.ops.monitor.end_rules import Failure, Finishing, Outcome, Situation, decide
 from isles.ops.processes.child import DISPENSABLE, Child, HostState, Role, describe_exit
 from isles.ops.processes.pauses import PauseDetector
 from isles.proto.errors import QuarantinedError, RestartError
@@ -181,7 +182,7 @@ class RestartPolicy:
     """The file to which hosts can be added during the run, if any."""
     last_warning: str = ""
     """Latest warning from a child, reported as a possible cause of a stall."""
-    status: Status | None = None
+    status: Outcome | None = None
     """Final status; None until shutdown begins."""
     text: str = ""
     culprit: str = ""
@@ -468,7 +469,7 @@ class RestartPolicy:
             text += " after a host reconnected"
         return f"{text}; {self.last_warning}" if self.last_warning else text
 
-    def _close(self, status: Status, text: str, now: float) -> None:
+    def _close(self, status: Outcome, text: str, now: float) -> None:
         if self.status is not None and not (self.status == "finished" and status == "failed"):
             return
         if self.status is None:

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from isles.ops.follow.ending import SETTLE_SECONDS, VALIDATION_SECONDS, EndingWatch
+from isles.ops.follow.ending import VALIDATION_SECONDS, EndingWatch
+from isles.ops.monitor.end_rules import SETTLE_SECONDS
 from isles.ops.monitor.processes import SILENT_SECONDS, abandoned, restarts
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.messages import (
