@@ -8,6 +8,7 @@ keys/               one key per process          relays/                relay st
 model/              result of --model            models/tokens-<N>/     models kept by --save-every
 models/best/        lowest validation loss       logs/up.out            output of a detached launcher
 finished-<round>/   result before training on    next-run               path of the run that took the keys
+phase.json          how the last start is going
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import IO, Any, Final, Self
+from typing import IO, Any, Final, Literal, Self
 
 from isles.ops.format import bytes_text
 from isles.proto.config.loader import FORMER_KEYS
@@ -83,6 +84,17 @@ class State:
     """Relay -> address."""
     has_script: bool = False
     """Whether the workers were a user's script."""
+
+
+@dataclass(frozen=True)
+class Phase:
+    """How the last start of a run is going, or how it has ended, for the status and the dashboard."""
+
+    name: Literal["starting", "running", "failed", "script ended", "exited"]
+    """`starting` lasts until the first step or crash. `exited` is any other end, which the store itself explains."""
+    text: str = ""
+    """Why the run has ended."""
+    unix: float = 0.0
 
 
 class RunFolder:
@@ -154,6 +166,10 @@ class RunFolder:
     @property
     def summary(self) -> Path:
         return self.path / "summary.json"
+
+    @property
+    def phase(self) -> Path:
+        return self.path / "phase.json"
 
     @property
     def output(self) -> Path:
@@ -263,6 +279,18 @@ class RunFolder:
 
     def write_state(self, state: State) -> None:
         atomic_write(self.path / "state.json", json.dumps(asdict(state), indent=2) + "\n")
+
+    def read_phase(self) -> Phase | None:
+        """Return None if no launcher has started the run, or the file is damaged."""
+        try:
+            found = json.loads(self.phase.read_text(encoding="utf-8"))
+            return Phase(found["name"], str(found["text"]), float(found["unix"]))
+        except (OSError, ValueError, TypeError, KeyError):
+            return None
+
+    def write_phase(self, phase: Phase) -> None:
+        with contextlib.suppress(UsageError):  # a full disk must not end the run
+            atomic_write(self.phase, json.dumps(asdict(phase), indent=2) + "\n")
 
     def read_epoch_size(self) -> float:
         """Return the tokens of an epoch if the budget was last given in epochs, otherwise 0."""

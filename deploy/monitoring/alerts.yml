@@ -24,6 +24,12 @@ groups:
         annotations:
           summary: "Run {{ $labels.run }} is not advancing. `isles status` names the cause."
 
+      - alert: IslesRunFailed
+        expr: isles_health{state="failed"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Run {{ $labels.run }} has failed. `isles status` gives the error."
+
       - alert: IslesRunStopped
         expr: isles_health{state="stopped"} == 1
         for: 5m

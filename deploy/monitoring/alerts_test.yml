@@ -47,6 +47,19 @@ tests:
             exp_annotations:
               summary: Run bad is not advancing. `isles status` names the cause.
 
+  - name: a run fails
+    interval: 1m
+    input_series:
+      - {series: 'isles_health{run="bad", state="failed"}', values: 0 1}
+      - {series: 'isles_health{run="good", state="failed"}', values: 0 0}
+    alert_rule_test:
+      - alertname: IslesRunFailed
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, run: bad, state: failed}
+            exp_annotations:
+              summary: Run bad has failed. `isles status` gives the error.
+
   - name: a run stops early
     interval: 1m
     input_series:

@@ -54,6 +54,7 @@ def build(name: str) -> click.Command:
         For the full logs, use `isles tail`.
         Exits with 2 if the run is stopped before its end, with 5 if the broker does not reply, and otherwise with 0.
         With --check, a critical verdict gives 1, and also ends --watch.
+        A failed run counts as critical while its broker runs, and as stopped afterwards.
         """
         from isles.ops.run_dir import RunFolder
         from isles.ops.terminal.status import render
@@ -71,15 +72,19 @@ def build(name: str) -> click.Command:
                     f"{error} For the stopped run here, use {advised('status', default)}."
                 ) from error
             if is_watching:
+                until = ("finished", "critical", "failed") if is_checking else ("finished",)
                 with suppress(KeyboardInterrupt):
-                    view = _watch(source, ("finished", "critical") if is_checking else ("finished",), is_json=is_json)
+                    view = _watch(source, until, is_json=is_json)
             elif is_json:
                 click.echo(json.dumps(view_as_json(view), indent=2))
             else:
                 show(render(view))
-        if is_checking and view.health.verdict == "critical":
+        verdict = view.health.verdict
+        if verdict == "failed":
+            verdict = "critical" if view.is_live or is_watching else "stopped"
+        if is_checking and verdict == "critical":
             return 1
-        return 2 if view.health.verdict == "stopped" and not is_watching else 0
+        return 2 if verdict == "stopped" and not is_watching else 0
 
     return status
 

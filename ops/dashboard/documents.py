@@ -12,18 +12,20 @@ from isles.ops.monitor.view import History, RegionView, RunView, Series, Timelin
 
 def state_document(view: RunView) -> dict[str, Any]:
     """Return the current metrics. The history and the timeline change less often and have their own documents."""
-    shares = describe_shares(view.workers, shown={one.learner for one in view.learners})
+    shares = describe_shares(view.workers, shown={one.learner for one in view.learners}, unit=view.token_unit)
+    rounds = describe_rounds(view.rounds, view.token_unit)
     return {
         **_scalars(view),
         "health": {**_scalars(view.health), "findings": [_scalars(one) for one in view.health.findings]},
         "totals": view.totals.model_dump(mode="json"),
-        "sync": [part._asdict() for part in (*describe_rounds(view.rounds), *describe_sync(view.sync), *shares)],
+        "sync": [part._asdict() for part in (*rounds, *describe_sync(view.sync), *shares)],
+        "not_finite": sorted(view.not_finite),
         "regions": [_region(one, view) for one in view.regions],
         "sites": [asdict(site) for site in view.sites],
         "site_mean": None if view.site_mean is None else asdict(view.site_mean),
         "num_learners": len(view.learners) if view.status is None else view.status.num_learners,
         "evaluations": {name: series[-1].value for name, series in view.history.evaluations.items() if series},
-        "last_event": view.events[-1].seq if view.events else 0,
+        "last_event": [len(view.events), view.events[-1].seq, view.events[-1].unix] if view.events else None,
     }
 
 
@@ -37,7 +39,10 @@ def history_document(history: History) -> dict[str, Any]:
 
 def events_document(events: tuple[TimelineEvent, ...]) -> list[dict[str, Any]]:
     """Return the timeline, newest first."""
-    return [{**_scalars(one), "is_reconnect": "is_reconnect" in one.fields} for one in reversed(events)]
+    return [
+        {**_scalars(one), "is_reconnect": "is_reconnect" in one.fields, "child": one.fields.get("child", "")}
+        for one in reversed(events)
+    ]
 
 
 def _region(region: RegionView, view: RunView) -> dict[str, Any]:

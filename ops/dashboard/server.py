@@ -21,6 +21,7 @@ from blake3 import blake3
 from isles.ops.dashboard import exporter
 from isles.ops.dashboard.access import require_token
 from isles.ops.dashboard.documents import events_document, history_document, state_document
+from isles.ops.dashboard.viewers import Viewers
 from isles.ops.monitor.view import RunView
 
 T = TypeVar("T")
@@ -61,11 +62,13 @@ class Body:
         return web.Response(body=self._data, headers=headers)
 
 
-def make_app(latest: Callable[[], RunView], token: str, *, is_local_default: bool) -> web.Application:
-    """Build the application. `latest` must not block. The other arguments are those of `require_token`."""
+def make_app(latest: Callable[[], RunView], viewers: Viewers, token: str, *, is_local_default: bool) -> web.Application:
+    """Build the application. `latest` must not block. The last two arguments are those of `require_token`."""
     send_state = _json_route(latest, state_document)
 
     async def state(request: web.Request) -> web.StreamResponse:
+        if page := request.query.get("page"):
+            viewers.note(page, request.query.get("after", ""))
         for _ in range(round(LONG_POLL_SECONDS / CHECK_SECONDS)):
             if request.query.get("after") != str(latest().revision):
                 break

@@ -18,7 +18,8 @@ from aiohttp import web
 from isles.ops.dashboard import DEFAULT_HOST, DEFAULT_PORT
 from isles.ops.dashboard.access import read_token
 from isles.ops.dashboard.server import make_app
-from isles.ops.monitor.rounds import rounds_view
+from isles.ops.dashboard.viewers import Viewers
+from isles.ops.monitor.phases import with_health
 from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import Health, RunView
 from isles.proto.errors import UsageError
@@ -55,7 +56,8 @@ class Dashboard:
             shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(bound, f"[{bound}]" if ":" in bound else bound)
             self.url = f"http://{shown}:{self.port}/" + (f"?token={generated}" if generated else "")
             stop = threading.Event()
-            app = make_app(latest, token or generated, is_local_default=not token and is_loopback(bound))
+            self._latest, self._viewers = latest, Viewers()
+            app = make_app(latest, self._viewers, token or generated, is_local_default=not token and is_loopback(bound))
             serving = _serve(app, listener, stop)
             thread = threading.Thread(target=asyncio.run, args=(serving,), name="isles-dashboard", daemon=True)
             thread.start()
@@ -67,24 +69,30 @@ class Dashboard:
     def for_run(cls, run_dir: Path, is_stopping: Callable[[], bool]) -> Self:
         """Follow a run folder and serve it on loopback, with the token from the environment if there is one.
 
-        Once `is_stopping`, the run is shown as stopped, since processes that end on request are no fault.
+        Once `is_stopping`, the run is shown as stopped, since processes that end on request are no fault. `close`
+        first lets the open pages fetch the run's end, which they keep showing.
         """
         with ExitStack() as stack:
             source = stack.enter_context(RunSource(run_dir))
             self = cls(lambda: _as_stopped(source.view) if is_stopping() else source.view, token=read_token())
+            self._resources.callback(self._show_end, source)
             self._resources.push(stack.pop_all())
             return self
+
+    def _show_end(self, source: RunSource) -> None:
+        if not self._viewers.is_empty:
+            source.read_end()
+            self._viewers.wait_until_shown(self._latest().revision)
 
     def close(self) -> None:
         self._resources.close()
 
 
 def _as_stopped(view: RunView) -> RunView:
-    if view.health.verdict == "finished":
+    if view.health.verdict in ("finished", "failed"):
         return view
     health = Health("stopped", "`isles up` was told to stop the run. Start it again with the same folder to resume.")
-    rounds = None if view.status is None else rounds_view(view.status)  # without the workers' absence as its limit
-    return replace(view, health=health, rounds=rounds, is_live=False, revision=view.revision + 1)
+    return replace(with_health(view, health), is_live=False, revision=view.revision + 1)
 
 
 async def _serve(app: web.Application, listener: socket.socket, stop: threading.Event) -> None:

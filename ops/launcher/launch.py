@@ -41,7 +41,7 @@ from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller, poll_broker
 from isles.ops.processes.child import Role
 from isles.ops.processes.child_process import child_environment
-from isles.ops.run_dir import RunFolder, State, atomic_write
+from isles.ops.run_dir import Phase, RunFolder, State, atomic_write
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Config
@@ -132,6 +132,7 @@ class Launch:
         """Persist the state and configuration, and log the start."""
         folder, config = self.folder, self.config
         folder.write_state(self.state)
+        folder.write_phase(Phase("starting", unix=SystemClock().unix()))
         atomic_write(folder.config, config.to_toml(self._unset))
         write_relay_settings(folder, self.state, config)
         for text in sort_results(folder.path, self.record) if self.record else ():
@@ -209,15 +210,7 @@ class Launch:
         )
         with chaos or nullcontext():
             end = supervisor.run()
-        return self._with_culprit(end, policy.culprit), follower, chaos
-
-    def _with_culprit(self, end: End, culprit: str) -> End:
-        """Add the last words and the log of the child that failed the run, if any."""
-        if not culprit:
-            return end
-        folder, output = self.folder, self.folder.last_output(culprit)
-        log = folder.log(culprit) if self._task else folder.errors(culprit)  # a script prints its errors
-        return replace(end, text=end.text + (f": {output}" if output else "") + f" (more in {log})")
+        return end, follower, chaos
 
     def _site_flags(self, site_of: Mapping[str, str]) -> list[str]:
         """Tell the broker which sites to expect, in case the data is private."""

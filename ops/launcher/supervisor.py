@@ -45,8 +45,9 @@ from isles.ops.processes.activities import FIRST, SCRIPT, activity_after
 from isles.ops.processes.child import describe_exit
 from isles.ops.processes.child_process import ChildProcess, hash_seed_variable
 from isles.ops.processes.worker_script import WorkerScriptProcess
-from isles.ops.run_dir import RunFolder, State
+from isles.ops.run_dir import Phase, RunFolder, State
 from isles.ops.terminal.faults import FaultSource, NoFaults
+from isles.proto.config.credentials import redact
 from isles.proto.errors import RestartError, UsageError
 from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
@@ -166,6 +167,7 @@ class Supervisor:
         self._activity = ActivityMonitor()
         self._is_script_checked = False
         self._end: End | None = None
+        self._phase = Phase("starting")
         self._failed: set[str] = set()
         self._logs = ChildLogs({name: folder.log(name) for name in processes.commands})
         self._num_choices_shown = 0
@@ -182,11 +184,16 @@ class Supervisor:
             self._perform(self._policy.start(self._clock.now()))
             while self._end is None:
                 self._step()
-            return replace(self._end, warnings=(*self._view.failures, *self._host_warnings()))
+            text = self._with_culprit(self._end.text)
+            return replace(self._end, text=text, warnings=(*self._view.failures, *self._host_warnings()))
+        except Exception as error:
+            self._phase = Phase("failed", redact(str(error)))
+            raise
         finally:
             self._follower.close()
             self._stop_rest()
             self._write_state()
+            self._write_phase(self._phase if self._phase.text else Phase("exited"))
 
     def _step(self) -> None:
         events = [
@@ -205,13 +212,16 @@ class Supervisor:
         for event in events:
             status = self._policy.status
             self._perform(self._policy.handle(event, self._clock.now()))
-            if self._policy.status != status:
-                self._logger.info("run.stopping", status=self._policy.status, text=self._policy.text)
             if isinstance(event, ChildExited):
                 self._note_exit(event)
+            if self._policy.status != status:
+                self._note_end()
             self._note_failures()
         self._note_wait()
         self._show()
+        has_begun = self._view.tokens_per_second or self._policy.num_restarts or self._policy.awaited_learner
+        if self._phase.name == "starting" and has_begun:
+            self._write_phase(Phase("running"))
         if self._clock.now() - self._written_at >= STATE_SECONDS:
             self._write_state()
             rotate_output(self._folder.output)
@@ -357,14 +367,31 @@ class Supervisor:
             delay = 0.0
         elif child.restart_at is not None:
             delay = round(child.restart_at - child.ended_at, 3)
-        self._logger.warning("child.died", child=child.name, code=event.code, restart_seconds=delay)
         is_asked = event.code == RestartError.exit_code and self._processes.script is None
         text = f"{child.name} " + ("asked for a restart" if is_asked else f"died ({describe_exit(event.code)})")
         if event.message == LOST:
             text = f"{child.name} ended while its host was out of reach"
         elif event.message:
             text += f": {event.message}"
+        self._logger.warning("child.died", child=child.name, code=event.code, restart_seconds=delay, text=text)
         self._view.note(self._clock.now(), text + (", started again" if child.is_running else ""))
+
+    def _note_end(self) -> None:
+        """Record why the run ends as soon as that is decided, since the shutdown may take minutes."""
+        policy, text = self._policy, self._with_culprit(self._policy.text)
+        self._logger.info("run.stopping", status=policy.status, text=text)
+        if policy.status == "failed":
+            self._write_phase(Phase("failed", text))
+        elif policy.status == "finished" and policy.progress < 1:
+            self._write_phase(Phase("script ended", text))
+
+    def _with_culprit(self, text: str) -> str:
+        """Add the last words and the log of the child that failed the run, if any."""
+        if not (culprit := self._policy.culprit):
+            return text
+        folder, output = self._folder, self._folder.last_output(culprit)
+        log = folder.errors(culprit) if self._processes.script else folder.log(culprit)  # a script prints its errors
+        return text + (f": {output}" if output else "") + f" (more in {log})"
 
     def _note_failures(self) -> None:
         """Report once each child that was given up. The one that failed the run is named in the run's error."""
@@ -472,6 +499,10 @@ class Supervisor:
         else:
             view.phase = "training" if status is not None and status.run else "starting"
         self._follower.show()
+
+    def _write_phase(self, phase: Phase) -> None:
+        self._phase = phase
+        self._folder.write_phase(replace(phase, unix=self._clock.unix()))
 
     def _write_state(self) -> None:
         self._written_at = self._clock.now()

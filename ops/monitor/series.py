@@ -5,8 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import pairwise
-from typing import Final
+from itertools import groupby, pairwise
+from typing import Final, NamedTuple
 
 from isles.ops.monitor.view import History, Point, Series
 from isles.proto.messages import LEARNING_RATE_METRIC, LOSS_METRIC, METRICS_MAX, Sample
@@ -21,6 +21,14 @@ TREND_FACTOR: Final = 6
 """Goodput, waiting and the time left use a window this many times longer."""
 OUTAGE_SECONDS_MIN: Final = 3.0
 """Time that the samples must have missed to count as an outage. Less may be a correction of the clock."""
+PAUSE_CYCLES: Final = 3
+PAUSE_SECONDS_MIN: Final = 10.0
+"""A time without a round is a pause if it lasts `PAUSE_CYCLES` of the cycles before and after it, and this long."""
+RECURRENCES_MIN: Final = 3
+RECURRENCE_FACTOR: Final = 10
+"""`RECURRENCES_MIN` pauses, each within this many times their length of the next, are part of the run's pace. A script
+that validates between its steps has such pauses.
+"""
 GAUGES: Final = ("learners", "tokens_per_second", "blocked_fraction")
 
 
@@ -47,6 +55,16 @@ class ThinnedSeries:
         return (*self._kept, *self._end)
 
 
+class _Pause(NamedTuple):
+    """The positions of the sample with the last round before a pause, and of that with the first round after it."""
+
+    begin: int
+    end: int
+    seconds: float
+    is_certain: bool
+    """False until the cycles after it show that the interval has not simply grown."""
+
+
 class Trends:
     """Rates over trailing windows of a run's samples. Time in which the run was stopped does not count."""
 
@@ -69,6 +87,21 @@ class Trends:
             if last.rounds > first.rounds:
                 self.cycle_seconds = (last.seconds - first.seconds) * num_fragments / (last.rounds - first.rounds)
         self._window = max(RATE_SECONDS_MIN, RATE_CYCLES * (self.cycle_seconds or 0.0))
+        self._pauses = list(self._find_pauses())
+
+    def _find_pauses(self) -> Iterator[_Pause]:
+        samples, num_rounds = self._samples, RATE_CYCLES * self._num_fragments
+        changes = [next(group) for _, group in groupby(range(len(samples)), key=lambda at: samples[at].rounds)]
+        for begin, end in pairwise(changes):
+            seconds = samples[end - 1].seconds - samples[begin].seconds
+            if seconds < PAUSE_SECONDS_MIN or samples[begin].rounds - num_rounds <= samples[0].rounds:
+                continue
+            earlier = samples[begin].seconds - self._reaching(samples[begin].rounds - num_rounds).seconds
+            is_certain = samples[-1].rounds >= samples[end].rounds + num_rounds
+            last = self._reaching(samples[end].rounds + num_rounds) if is_certain else samples[-1]
+            cycle_seconds = max(earlier, last.seconds - samples[end].seconds) / RATE_CYCLES
+            if seconds >= PAUSE_CYCLES * cycle_seconds:
+                yield _Pause(begin, end, seconds, is_certain)
 
     @property
     def waiting_fraction(self) -> float | None:
@@ -86,15 +119,26 @@ class Trends:
         A sample's own progress refers to the budget of its time. With the current `budget`, it is recomputed, so that
         the estimate stays right after the budget was raised.
         """
-        if (span := self._steady_span()) is None:
+        if (span := self._recurring_span() or self._steady_span()) is None:
             return None
         first, last = span
         gained = _progress(last, budget) - _progress(first, budget)
         return (1 - progress) * (last.seconds - first.seconds) / gained if gained > 0 else None
 
+    def _recurring_span(self) -> tuple[Sample, Sample] | None:
+        """Return the starts of the last two pauses, if the run keeps pausing."""
+        if len(self._pauses) < RECURRENCES_MIN:
+            return None
+        pauses = self._pauses[-RECURRENCES_MIN:]
+        times = [*(self._times[one.begin] for one in pauses), self._times[-1]]
+        if max(new - old for old, new in pairwise(times)) > RECURRENCE_FACTOR * min(one.seconds for one in pauses):
+            return None
+        return self._samples[pauses[-2].begin], self._samples[pauses[-1].begin]
+
     def _steady_span(self) -> tuple[Sample, Sample] | None:
-        """Return the ends of the latest rounds without an outage, whose work is merged in a burst after it."""
-        for begin, end in reversed(list(pairwise([0, *self._outages, len(self._samples)]))):
+        """Return the ends of the latest rounds without an outage or a pause, whose work is merged in a burst."""
+        breaks = sorted({*self._outages, *(one.end for one in self._pauses)})
+        for begin, end in reversed(list(pairwise([0, *breaks, len(self._samples)]))):
             settled = self._samples[begin].rounds + RATE_CYCLES * self._num_fragments if begin else 1
             if end and self._samples[end - 1].rounds >= settled:
                 last = self._reaching(self._samples[end - 1].rounds)
@@ -113,6 +157,9 @@ class Trends:
                 metrics[name].append(Point(sample.unix, sample.tokens_merged, value))
         for at, seconds in self._outages.items():
             curves["outages"].append(Point(self._samples[at].unix, self._samples[at].tokens_merged, seconds))
+        for pause in (one for one in self._pauses if one.is_certain):
+            first = self._samples[pause.begin]
+            curves["pauses"].append(Point(first.unix, first.tokens_merged, pause.seconds))
         curves["train_loss"] = metrics.pop(LOSS_METRIC, [])
         curves["learning_rate"] = metrics.pop(LEARNING_RATE_METRIC, [])
         newest = sorted(metrics, key=lambda name: -metrics[name][-1].unix)[:METRICS_MAX]

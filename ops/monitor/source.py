@@ -13,12 +13,14 @@ from isles.brokers.core.ledger import run_record
 from isles.brokers.store.places import query_index
 from isles.ops.format import seconds_text
 from isles.ops.monitor.client import BrokerEndpoint, key_in
-from isles.ops.monitor.health import unreachable
+from isles.ops.monitor.health import START_SECONDS, unreachable
+from isles.ops.monitor.launcher_events import LauncherEvents
+from isles.ops.monitor.phases import is_outdated, reported_phase, with_phase
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view import Health, RunView
-from isles.ops.run_dir import RunFolder
-from isles.proto.errors import IslesError, UsageError, unanswered
+from isles.ops.run_dir import Phase, RunFolder
+from isles.proto.errors import IslesError, UnreachableError, UsageError, unanswered
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.file_locks import is_locked
@@ -51,7 +53,8 @@ class RunSource:
         self._wants_newest = wants_newest
         self._folder = _Folder(target, key) if isinstance(target, Path) else None
         self._link = None if isinstance(target, Path) else self._connect(target)
-        self.view = RunView(self._place, Health("waiting", f"Connecting to {self._place}."))
+        self.view = self._last = RunView(self._place, Health("waiting", f"Connecting to {self._place}."))
+        """`_last` is the broker's or the store's own account, without the run's phase."""
         self.error: IslesError | None = None
         """Why there is no current view, if waiting is unlikely to help: a refused key or an unreadable store."""
         self._changed = threading.Condition()
@@ -80,6 +83,16 @@ class RunSource:
         else:
             self._thread.join(CLOSE_SECONDS)
 
+    def read_end(self) -> None:
+        """After `close`, publish the folder's last view. For its launcher, which still holds the lock."""
+        assert self._folder is not None
+        self._folder.poll()
+        try:
+            view = read_stored_run(self._folder.path)
+        except IslesError:  # no broker has made a store
+            view = replace(self._last, is_live=False)
+        self._publish(view)
+
     def wait(self, after_revision: int, timeout_seconds: float) -> RunView:
         """Return the latest view once it is newer than `after_revision`, or on timeout."""
         with self._changed:
@@ -96,6 +109,8 @@ class RunSource:
             is_reading = self._folder is not None and not self._folder.is_running and self._thread.is_alive()
             since = max(began, link.poller.answered_at) if link else began
             if not is_reading and time.monotonic() - since >= timeout_seconds:
+                if self._folder is not None and self._awaits_broker():
+                    raise UnreachableError(f"The run in {self._place} is starting, and has no broker yet. Try again.")
                 raise unanswered(link.endpoint.address if link else self._place, timeout_seconds)
             self.wait(view.revision, SLICE_SECONDS)
         return view
@@ -136,10 +151,25 @@ class RunSource:
             if time.monotonic() >= due:
                 break
         if (silent := time.monotonic() - link.poller.answered_at) >= UNREACHABLE_SECONDS:
-            text = f"The broker at {link.endpoint.address} has not answered for {seconds_text(silent)}."
-            remedy = f"Check that it is running, or run {advised('doctor')}. Workers keep their work until it is back."
-            health = self.view.health if self.view.health.verdict == "finished" else unreachable(text, remedy)
-            self._publish(replace(self.view, health=health, is_live=False, eta_seconds=None))
+            self._publish_silence(link.endpoint.address, silent)
+
+    def _publish_silence(self, address: str, seconds: float) -> None:
+        text = f"The broker at {address} has not answered for {seconds_text(seconds)}."
+        remedy = f"Check that it is running, or run {advised('doctor')}. Workers keep their work until it is back."
+        health = self._last.health if self._last.health.verdict == "finished" else unreachable(text, remedy)
+        if self._awaits_broker():
+            health = Health("waiting", f"Waiting for the broker at {address} to start.")
+        self._publish(replace(self._last, health=health, is_live=False, eta_seconds=None))
+
+    def _awaits_broker(self) -> bool:
+        """Return whether a silent broker may simply not have started yet."""
+        link, folder = self._link, self._folder
+        is_new = link is None or link.poller.status_at is None
+        if folder is not None and folder.is_launched:
+            if folder.phase is not None and folder.phase.name == "starting":
+                return self._last.unix < folder.phase.unix
+            return is_new and (folder.phase is None or folder.phase.name != "running")  # it prepares the next start
+        return is_new and link is not None and time.monotonic() - link.poller.answered_at < START_SECONDS
 
     def _follow(self, folder: _Folder) -> None:
         if not folder.poll():
@@ -151,17 +181,24 @@ class RunSource:
             self._publish(read_stored_run(folder.path, wants_newest=self._wants_newest))
         elif endpoint is not None and self._link is None:
             self._link = self._connect(endpoint)
+            if self._last.status is not None and self._awaits_broker():  # replaces the end of the last start at once
+                self._publish_silence(endpoint.address, 0.0)
 
     def _connect(self, endpoint: BrokerEndpoint) -> _Link:
         poller = StatusPoller(endpoint.dial(), self._place, every_seconds=0.0, wants_newest=self._wants_newest)
         return _Link(endpoint, poller)
 
     def _fail(self, error: IslesError) -> None:
-        self._publish(replace(self.view, health=unreachable(str(error)), is_live=False, eta_seconds=None), error)
+        self._publish(replace(self._last, health=unreachable(str(error)), is_live=False, eta_seconds=None), error)
 
     def _publish(self, view: RunView, error: IslesError | None = None) -> None:
-        if self._folder is not None:
-            view = replace(view, name=RunFolder(self._folder.path).name_of(view.name))
+        self._last, phase = view, None
+        if (folder := self._folder) is not None:
+            phase = folder.phase_of(view)
+            view = replace(
+                view, name=RunFolder(folder.path).name_of(view.name), events=folder.log.added_to(view.events)
+            )
+        view = with_phase(view, phase or reported_phase(view))
         with self._changed:
             self.error, self.view = error, replace(view, revision=self.view.revision + 1)
             self._changed.notify_all()
@@ -191,6 +228,10 @@ class _Folder:
             )
         self.path = path
         self.is_running = False
+        self.is_launched = False
+        """Whether `isles up` holds the folder."""
+        self.phase: Phase | None = None
+        self.log = LauncherEvents(RunFolder(path).log("up"))
         self._key = key
         self._stamps: list[int] | None = None
 
@@ -199,15 +240,23 @@ class _Folder:
 
         Testing a free lock takes it for a moment, which could fail a start. So it is tested only after a file changed.
         """
-        stamps = []
-        for path in (self.path / "state.json", self._store / "lock", self._store / "address"):
+        stamps, folder = [], RunFolder(self.path)
+        for path in (self.path / "state.json", folder.phase, self._store / "lock", self._store / "address"):
             with suppress(OSError):
                 stamps.append(path.stat().st_mtime_ns)
         if not self.is_running and stamps == self._stamps:
             return False
         self._stamps = stamps
-        self.is_running = is_locked(self.path / "lock") or self._has_broker()
+        self.is_launched = is_locked(self.path / "lock")
+        self.is_running = self.is_launched or self._has_broker()
+        self.phase = folder.read_phase()  # after the lock, so that the phase of a launcher that has exited is its last
         return True
+
+    def phase_of(self, view: RunView) -> Phase | None:
+        """Return the launcher's phase, unless it no longer describes the run."""
+        if self.phase is None or self.is_launched:
+            return self.phase
+        return None if self.phase.name == "starting" or is_outdated(self.phase, view) else self.phase
 
     def _has_broker(self) -> bool:
         """Tell a broker from a command that reads the store: only a broker writes its address after locking."""

@@ -20,6 +20,7 @@ from isles.brokers.core.status import (
 )
 from isles.brokers.core.undone import marked
 from isles.brokers.core.validations import stored_validations
+from isles.brokers.monitoring.processes import TAKEOVER_SECONDS, Processes
 from isles.brokers.monitoring.recorder import read_telemetry, start_time
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.places import query_index
@@ -60,6 +61,7 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> Ru
     ):
         builder.add_reports(marked(reports, record), sites)
         times.append(reports[-1].unix)
+    processes = Processes(index)
     validations = stored_validations(index, record)
     accepted = index.tokens_accepted([one.learner for one in learners])
     produced = index.dormant_tokens() + sum(max(one.tokens, accepted.get(one.learner, 0)) for one in learners)
@@ -82,6 +84,8 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> Ru
         sync=None if record is None else make_sync_info(record, heads),
         rollback=None if record is None else record.last_rollback,
         token_unit="tokens" if record is None else record.token_unit,
+        processes=processes.infos(),
+        outers=processes.outers(),
         best=with_point_round(index, record, validations.best),
         unix=max([*times, *(one.committed_unix for one in heads), *(one.last_seen_unix for one in learners)]),
         telemetry=Telemetry(
@@ -90,6 +94,7 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> Ru
             learners=stored.learners,
         ),
     )
+    status = status.changed(outer_failure=processes.outer_failure(TAKEOVER_SECONDS, status.unix))
     if record is not None and (end := stored_end(index, record)) is not None:
         state = end.run_state(heads).changed(patience=validations.patience, budget_cuts=record.budget_cuts)
         status = with_end(status, record, state)

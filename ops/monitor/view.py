@@ -12,8 +12,10 @@ from typing import Any, Final, Literal, NamedTuple
 
 from isles.proto.messages import RelayInfo, Status, SyncInfo, Totals
 
-Verdict = Literal["healthy", "warning", "critical", "waiting", "finished", "stopped", "unreachable"]
-"""`warning`: the run advances, but needs attention. `critical`: it does not advance. `waiting`: it has not begun."""
+Verdict = Literal["healthy", "warning", "critical", "waiting", "finished", "failed", "stopped", "unreachable"]
+"""`warning`: the run advances, but needs attention. `critical`: it does not advance. `waiting`: it has not begun.
+`failed`: its launcher or follower has given it up. Only a `RunSource` knows that.
+"""
 
 LearnerState = Literal["starting", "training", "draining", "stalled", "silent", "quarantined", "left", "gone"]
 """`stalled`: heartbeats without work. `silent`: no heartbeats. `left`: a clean exit. `gone`: silent for a long time,
@@ -201,14 +203,16 @@ class History:
     worst_site_loss: Series = ()
     outages: Series = ()
     """The first sample after each time without a broker or learners. The value is that time in seconds."""
+    pauses: Series = ()
+    """The start of each unusually long time without a round. The value is that time in seconds."""
 
 
 @dataclass(frozen=True)
 class TimelineEvent:
-    """A broker log event that is kept in the store."""
+    """A broker log event that is kept in the store, or an event in the log of the run's launcher."""
 
     seq: int
-    """Increases over the whole run, across broker restarts. Evicted events leave gaps."""
+    """Increases over the whole run, across broker restarts. Evicted events leave gaps. 0 for the launcher's."""
     unix: float
     level: str
     """`info`, `warning` or `error`."""
@@ -303,7 +307,7 @@ class RunView:
     regions: tuple[RegionView, ...] = ()
     history: History = field(default_factory=History)
     events: tuple[TimelineEvent, ...] = ()
-    """Oldest first, 1,000 at most."""
+    """Oldest first: at most 1,000 of the broker, and from a `RunSource` also the launcher's."""
     status: Status | None = None
     """The broker's reply, for fragments, leases and store usage. None before the first one."""
     sites: tuple[SiteView, ...] = ()

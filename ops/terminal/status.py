@@ -44,7 +44,7 @@ TABLE_HEAD_LINES: Final = 4
 STYLES: Final = {
     **dict.fromkeys(("healthy", "finished", "training"), "green"),
     **dict.fromkeys(("warning", "stalled", "stopped"), "yellow"),
-    **dict.fromkeys(("critical", "error", "unreachable", "silent", "quarantined"), "red"),
+    **dict.fromkeys(("critical", "failed", "error", "unreachable", "silent", "quarantined"), "red"),
     **dict.fromkeys(("left", "gone"), "dim"),
 }
 PROBLEM_STATES: Final = frozenset({"stalled", "quarantined"})
@@ -97,8 +97,7 @@ def render(view: RunView) -> list[RenderableType]:
     parts += [_finding(one, view) for one in view.health.findings]
     unit = view.token_unit
     parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and not status.has_ended, unit=unit)
-    counters = ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen")
-    counters = counters if view.is_live else ("steps", "tokens", "s/step")
+    counters = ["steps", "tokens", *(("tokens/s", "s/step", "shards", "last seen") if view.is_live else ["s/step"])]
     learners, folded = _fold(view.learners)
     parts.append(_learner_table(learners, NAME_COLUMNS, counters, unit))
     if folded:

@@ -1,17 +1,17 @@
 """The dashboard's page in Chromium, on made-up runs."""
 
 import math
+import re
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from isles.ops.dashboard.service import Dashboard
 from isles.ops.monitor.event_text import describe_entry
 from isles.ops.monitor.view import Health, History, LearnerView, Point, RegionView, RunView
-from isles.proto.messages import RelayFacts, RelayInfo, TimelineEntry
-from support.wait import until
+from isles.proto.messages import RelayFacts, RelayInfo, TimelineEntry, Totals
+from support.page import open_page
 
 pytestmark = pytest.mark.long
 
@@ -24,52 +24,27 @@ FILLED = """return [...document.querySelectorAll('#loss-charts .plot')].map((plo
 LOSSES = [9.0, 6.0, *(3 - at / 100 for at in range(98))]
 
 
-class Page:
-    """A browser on a dashboard whose view the test sets."""
-
-    def __init__(self, browser, wait_for):
-        self.browser, self._wait_for, self.view = browser, wait_for, None
-        self.run = browser.execute_script
-
-    def find(self, selector, text=""):
-        return self._wait_for(self.browser, selector, text)
-
-    def texts(self, selector):
-        return [one.text for one in self.browser.find_elements("css selector", selector) if one.is_displayed()]
-
-    def resize(self, width, height):
-        size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 640}
-        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
-
-    def change(self, view):
-        self.view = replace(view, revision=self.view.revision + 1, store=f"{self.view.store}+")
-
-    def until(self, script, check):
-        until(lambda: check(self.run(script)), "the page", details=lambda: str(self.run(script)))
-
-
 @pytest.fixture(scope="module")
-def chromium():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(Path(__file__).resolve().parents[2])
-        from benchmarks.measure.browser import open_browser, wait_for
-    with open_browser() as browser:
-        yield browser, wait_for
+def page():
+    with open_page() as page:
+        yield page
+
+
+def change(page, view):
+    page.view = replace(view, revision=page.view.revision + 1, store=f"{page.view.store}+")
 
 
 @pytest.fixture
-def show(chromium):
-    page = Page(*chromium)
-
-    def open_page(view, size=(1280, 900)):
+def show(page):
+    def open_view(view, size=(1280, 900)):
         page.view = view
         page.resize(*size)
         page.browser.get(stack.enter_context(closing(Dashboard(lambda: page.view, port=0))).url)
-        page.find("#loss-charts .js-line")
+        page.find("#loss-charts :is(.js-line, .point)")
         return page
 
     with ExitStack() as stack:
-        yield open_page
+        yield open_view
         errors = [one for one in page.browser.get_log("browser") if one["level"] == "SEVERE"]
         page.browser.get("about:blank")
         assert errors == []
@@ -96,7 +71,10 @@ def view_of(losses):
         joined(-5, "us-1"),  # before the first point
         joined(200, "<b>eu-1"),
         joined(300, "relay-eu", "relay"),
+        (400, "warning", "learner.silent", {"learner": "us-1"}),  # only a late heartbeat
+        (401, "info", "learner.returned", {"learner": "us-1"}),
         (600, "warning", "learner.silent", {"learner": "us-1"}),
+        (610, "warning", "learner.expired", {"learner": "us-1"}),
     )
     regions = (
         RegionView("eu", (LearnerView("worker-eu-1", "eu", "training", host="3f2a9c01b7de"),)),
@@ -151,7 +129,7 @@ def test_the_loss_comes_first_on_a_scale_that_hides_only_its_first_values(show):
     page.until(PLOTS.format("annotations.map((one) => one.hovertext)"), [[], ["beu-1: joined", "us-1: lost"]].__eq__)
     page.find("#working", "in 1 region")
 
-    page.change(view_of([*LOSSES[:9], 2.5, 8.0, *LOSSES[9:]]))  # a spike is never hidden
+    change(page, view_of([*LOSSES[:9], 2.5, 8.0, *LOSSES[9:]]))  # a spike is never hidden
     await_top(9, 10)
     assert page.texts("#loss-charts .start") == []
 
@@ -202,7 +180,7 @@ def test_a_week_of_a_fleet_shows_who_was_lost_and_where(show):
 def test_printing_draws_the_charts_that_are_off_screen(show):
     page, last = show(week_of_a_fleet()), "return document.querySelector('#metric-charts .plot').data?.[0].y.at(-1)"
     page.until(last, bool)
-    page.change(replace(page.view, history=replace(page.view.history, metrics={"gradient_norm": curve_of([4, 7], 9)})))
+    change(page, replace(page.view, history=replace(page.view.history, metrics={"gradient_norm": curve_of([4, 7], 9)})))
     page.find("#metric-charts .heading", "7.000")
     assert page.run(last) != 7
     page.browser.print_page()
@@ -216,6 +194,40 @@ def test_a_phone_shows_the_shares_of_a_finished_run(show):
         assert page.run(f"return {box}.scrollWidth <= {box}.clientWidth"), box
     assert page.find("h1").size["height"] < 30
     assert page.find("[name=log]").size["height"] >= 36
-    page.change(replace(page.view, health=Health("finished", "")))
+    change(page, replace(page.view, health=Health("finished", "")))
     page.find("#verdict", "Finished")
     assert page.texts('[data-learner="eu-0"] .number') == ["40.0 %"]
+
+
+def test_only_the_values_above_the_scale_count_as_hidden(show):
+    page = show(view_of([9.0, *(3 - at / 100 for at in range(99))]))
+    button = page.find("#loss-charts .start")
+    top = page.run(PLOTS.format("yaxis.range"))[0][1]
+    assert button.text == f"Show {sum(point.value > top for point in page.view.history.train_loss)} hidden first values"
+
+
+@pytest.mark.parametrize("tokens_merged", [0, 5000])
+def test_a_single_validation_has_axes_around_its_value(show, tokens_merged):
+    history = History(validation_loss=curve_of([0.25], 1))
+    page = show(replace(view_of([]), history=history, totals=Totals(tokens_merged=tokens_merged)))
+    page.until(PLOTS.format("yaxis.range"), lambda ranges: ranges == [pytest.approx([0.225, 0.275])] * 2)
+    ticks = page.texts("#loss-charts .card:first-child .xtick")
+    assert (ticks[0], ticks[-1]) == ("0", "5k" if tokens_merged else "0")
+
+
+def test_a_pause_is_marked_and_all_counts_have_the_runs_unit(show):
+    view = view_of(LOSSES)
+    page = show(
+        replace(view, token_unit="examples", history=replace(view.history, pauses=(Point(BEGAN + 800, 0, 25),)))
+    )
+    page.find("#loss-charts .heading", "rounds paused")
+    page.until(PLOTS.format("annotations.at(-1)?.hovertext"), [None, "25 s: rounds paused"].__eq__)
+    page.find("#merged", "examples merged")
+    assert not re.search("token|learners", page.run("return document.body.innerText"), re.IGNORECASE)
+
+
+def test_a_validation_that_is_not_finite_replaces_the_last_finite_one(show):
+    page = show(replace(week_of_a_fleet(), not_finite=frozenset({"validation_loss", "validation_recall@20", "kl"})))
+    page.find("#loss", "validation not finite")
+    page.find("#validation-charts .heading", "recall@20not finite")
+    page.find("#metric-charts .heading", "klnot finite")

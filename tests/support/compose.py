@@ -113,9 +113,9 @@ class LocalProject:
 
         def local(text):
             text = re.sub(rf"(?<![\w./])/(?={mount_points})", f"{root}/", text.replace("0.0.0.0", HOST))
-            text = re.sub(r"([a-z][\w-]*):7700", lambda found: f"{HOST}:{self._port(found[1])}", text)
-            text = re.sub(r"^7799$", lambda _: str(self._port("health")), text)
-            return re.sub(r"^77[08]0$", str(self._port(name)), text).replace("=10001", f"={os.getuid()}")
+            text = re.sub(r"([a-z][\w-]*):7700", lambda found: f"{HOST}:{self.port(found[1])}", text)
+            text = re.sub(r"^7799$", lambda _: str(self.port("health")), text)
+            return re.sub(r"^77[08]0$", str(self.port(name)), text).replace("=10001", f"={os.getuid()}")
 
         words = [*(service.get("entrypoint") or ["isles"]), *(command or service["command"])]
         variables = {"ISLES_BROKER__PORT": "7700"} if name.startswith("relay") else {}
@@ -129,7 +129,7 @@ class LocalProject:
                 words[:1] = ["python", "-P", "-c", RELEASED_ENTRY]
         return self._start(*map(local, words), folder=root, **variables)
 
-    def _port(self, service):
+    def port(self, service):
         if service not in self._ports:
             self._ports[service] = free_ports(3)[0]
         return self._ports[service]

@@ -1,14 +1,16 @@
 // The charts. Plotly interprets tags in its labels, so it gets only numbers and fixed labels; titles are text nodes.
 
 import { byId, h, update } from "./dom.js";
-import { counted, number } from "./format.js";
-import { marksBetween, marksLayout, SYMBOLS } from "./marks.js";
+import { counted, NOT_FINITE, number } from "./format.js";
+import { KINDS, marksBetween, marksLayout } from "./marks.js";
 
 const MARKERS_MAX = 40; // more markers than this hide the line
 const ROW_CHARTS = 3;
 const EARLY = 0.25; // the share of the tokens so far in which a loss may lie above its chart
 const SQUEEZE = 1.5; // only if it would make the scale this many times longer
 const PADDING = 0.05; // of such a scale, for the markers at its ends
+const FLAT_MARGIN = 0.1; // above and below a curve with a single value, as a share of it
+const SPAN_SECONDS_MIN = 10;
 const AXIS_PIXELS = 58; // left of a plot
 const FROM_ZERO = { rangemode: "tozero" };
 const SHARE = { ...FROM_ZERO, tickformat: ".2~%", hoverformat: ".1%" };
@@ -17,6 +19,7 @@ const RATE = { ...FROM_ZERO, tickformat: "~s", hoverformat: ".3~s" };
 const charts = new Map();
 const range = byId("range");
 let library;
+let run;
 let newestUnix = 0;
 let showsStart = false;
 let outages = []; // the middle of each, since a validation may come before the first sample after it
@@ -25,43 +28,59 @@ range.addEventListener("change", redrawCharts);
 window.addEventListener("beforeprint", drawAll);
 matchMedia("print").addEventListener("change", drawAll); // the paper has another width
 
+/** Take the run's state, which the next `showCharts` uses. */
+export function setRun(state) {
+  run = state;
+}
+
 function describe(history) {
+  const unit = run.token_unit;
+  const notFinite = new Set(run.not_finite);
+  const diverged = [["loss", "training"], ["validation_loss", "validation"]].filter(([name]) => notFinite.delete(name));
   const loss = {
+    problem: diverged.length && `${diverged.map(([, label]) => label).join(" and ")} ${NOT_FINITE}`,
     lines: { Training: history.train_loss, Validation: history.validation_loss },
     isLoss: true,
-    empty: 'No loss yet. A custom loop reports it with learner.step(…, metrics={"loss": loss}).',
+    empty: diverged.length ? "No finite value yet." : 'No loss yet. A custom loop reports it with learner.step(…, metrics={"loss": loss}).',
   };
-  const metric = (title, label, curve) => ({ title, lines: { [label]: curve }, note: number(curve.value.at(-1)) });
-  const evaluation = ([name, curve]) => (
-    { ...metric(name.replace(/^validation_/, "Validation "), "Validation", curve), byTokens: true, hasMarkers: true });
+  const metric = ([name, curve], title = name, label = "Mean") => ({
+    title,
+    lines: { [label]: curve },
+    ...(notFinite.delete(name) ? { problem: NOT_FINITE, empty: "No finite value yet." } : { note: number(curve.value.at(-1)) }),
+  });
+  const evaluation = (entry) => (
+    { ...metric(entry, entry[0].replace(/^validation_/, "Validation "), "Validation"), byTokens: true, hasMarkers: true });
   const atSites = ([name, curve]) => ({
     title: `Validation ${name} at the sites`,
     byTokens: true,
+    problem: run.site_mean?.metrics[name] === null && NOT_FINITE,
     lines: { "Weighted mean": curve, ...(name === "loss" && { "Worst site": history.worst_site_loss }) },
   });
   const siteMeans = Object.entries(history.site_means).sort(([a], [b]) => (b === "loss") - (a === "loss"));
   const evaluations = Object.entries(history.evaluations).map(evaluation);
+  const metrics = Object.entries(history.metrics).map((entry) => metric(entry));
+  const neverFinite = [...notFinite].map((name) => metric([name, { unix: [], tokens: [], value: [] }]));
   return {
     "validation-charts": [...siteMeans.slice(0, ROW_CHARTS).map(atSites), ...evaluations.slice(0, ROW_CHARTS)],
-    "loss-charts": [{ title: "Loss by tokens", byTokens: true, ...loss }, { title: "Loss over time", ...loss }],
+    "loss-charts": [{ title: `Loss by ${unit}`, byTokens: true, ...loss }, { title: "Loss over time", ...loss }],
     "run-charts": [
       {
         title: "Participation",
-        lines: { "Per round": history.participation, Learners: history.learners },
+        lines: { "Per round": history.participation, Workers: history.learners },
         y: FROM_ZERO,
         secondDash: "dot", // in a healthy run the lines coincide
       },
-      { title: "Goodput", note: "share of trained tokens merged", lines: { Goodput: history.goodput }, y: SHARE },
+      { title: "Goodput", note: `share of trained ${unit} merged`, lines: { Goodput: history.goodput }, y: SHARE },
       {
         title: "Bandwidth",
         lines: { Up: history.bytes_up_per_second, Down: history.bytes_down_per_second },
         y: { ...RATE, ticksuffix: "B/s" },
       },
-      { title: "Throughput", note: "tokens per second", lines: { "Tokens/s": history.tokens_per_second }, y: RATE },
+      { title: "Throughput", note: `${unit} per second`, lines: { "Per second": history.tokens_per_second }, y: RATE },
       { title: "Time blocked", note: "in isles, without waits for rounds", lines: { Blocked: history.blocked_fraction }, y: SHARE },
       { title: "Learning rate", lines: { Mean: history.learning_rate }, y: { ...FROM_ZERO, tickformat: ".2~e" } },
     ],
-    "metric-charts": [...evaluations.slice(ROW_CHARTS), ...Object.entries(history.metrics).map(([name, curve]) => metric(name, "Mean", curve))],
+    "metric-charts": [...evaluations.slice(ROW_CHARTS), ...metrics, ...neverFinite],
   };
 }
 
@@ -104,7 +123,7 @@ export function loadLibrary() {
 /** Resolve the theme's CSS variables to colours that Plotly can parse. */
 function palette() {
   const probe = document.body.appendChild(h("i", { hidden: "" }));
-  const entries = ["card", "line", "text", "muted", "first", "second", ...Object.keys(SYMBOLS)].map((name) => {
+  const entries = ["card", "line", "text", "muted", "first", "second", ...Object.keys(KINDS)].map((name) => {
     probe.style.color = `var(--${name})`;
     return [name, getComputedStyle(probe).color];
   });
@@ -118,23 +137,32 @@ function inRange({ unix, tokens, value }) {
   return { unix: unix.slice(first), tokens: tokens.slice(first), value: value.slice(first) };
 }
 
-/** Return the ends of a loss chart's scale, and how many first values lie above it. Once a curve is in the scale, it stays. */
-function lossScale(curves) {
+/** Return the limits of a loss chart's scale, and how many first values lie above it. Once a curve is in the scale, it stays. */
+function lossScale(curves, isLog) {
   const points = curves.flatMap(({ tokens, value }) => value.map((y, index) => ({ x: tokens[index], y })));
   const end = Math.max(...points.map(({ x }) => x));
   const level = Math.max(...points.filter(({ x }) => x > EARLY * end).map(({ y }) => y));
   const later = curves.flatMap(({ value }) => (value.some((y) => y <= level) ? value.slice(value.findIndex((y) => y <= level)) : []));
   const [low, high] = [Math.min(...points.map(({ y }) => y)), Math.max(...points.map(({ y }) => y))];
   const top = Math.max(...later);
-  const isSqueezed = later.length > 2 && top > low && high - low > SQUEEZE * (top - low);
-  return { low, top, numAbove: isSqueezed ? points.filter(({ y }) => y > top).length : 0 };
+  if (later.length <= 2 || top <= low || high - low <= SQUEEZE * (top - low)) return {};
+  const clips = limits(low, top, isLog);
+  return { clips, numAbove: points.filter(({ y }) => y > clips.clipmax).length };
 }
 
 /** Return Plotly's limits for such a scale. With only the upper one, it would pad the bottom by the hidden values. */
-function limits({ low, top }, isLog) {
+function limits(low, top, isLog) {
   if (isLog && low <= 0) return { clipmax: top };
   const at = (share) => (isLog ? low * (top / low) ** share : low + (top - low) * share);
   return { clipmin: at(-PADDING), clipmax: at(1 + PADDING) };
+}
+
+/** Return the limits of the scale of curves with a single value, to which Plotly would add and subtract 1. */
+function flatLimits(curves) {
+  const [value, ...others] = new Set(curves.flatMap((curve) => curve.value));
+  if (value === undefined || others.length) return {};
+  const margin = FLAT_MARGIN * Math.abs(value);
+  return { minallowed: value - margin, maxallowed: value + (margin || 1) };
 }
 
 /** Return a curve's points over time, with a null in each outage, at which Plotly breaks the line. */
@@ -179,18 +207,20 @@ class Chart {
     const { spec } = this;
     this.lines = Object.entries(spec.lines).map(([name, curve]) => [name, inRange(curve)]);
     const curves = this.lines.map(([, curve]) => curve);
-    const scale = spec.isLoss ? lossScale(curves) : {};
-    this.limits = scale.numAbove && !showsStart ? limits(scale, this.isLog) : {};
+    const scale = spec.isLoss ? lossScale(curves, this.isLog) : {};
+    const flat = spec.y?.rangemode ? {} : flatLimits(curves);
+    this.limits = scale.numAbove && !showsStart ? scale.clips : flat;
     const first = Math.min(...curves.map(({ unix }) => unix[0] ?? Infinity));
     this.marks = spec.byTokens ? [] : marksBetween(first, newestUnix, this.plot.clientWidth - AXIS_PIXELS);
-    const kinds = Object.keys(SYMBOLS).filter((kind) => spec.isLoss && this.marks.some(({ names }) => names.has(kind)));
+    const kinds = Object.keys(KINDS).filter((kind) => spec.isLoss && this.marks.some(({ names }) => names.has(kind)));
     const key = ([label, curve], index) => curve.value.length && h("span", { class: index ? "key second" : "key" }, label);
     const startLabel = showsStart ? "Hide first values" : `Show ${counted(scale.numAbove, "hidden first value")}`;
     update(this.heading,
       h("h2", {}, spec.title),
       spec.note && h("span", { class: "muted" }, spec.note),
+      spec.problem && h("b", { class: "warn tinted" }, spec.problem),
       this.lines.length > 1 && this.lines.map(key),
-      kinds.map((kind) => h("span", { style: `color: var(--${kind})` }, `${SYMBOLS[kind]} ${kind === "restarted" ? "broker" : "worker"} ${kind}`)),
+      kinds.map((kind) => h("span", { style: `color: var(--${kind})` }, `${KINDS[kind].symbol} ${KINDS[kind].legend}`)),
       scale.numAbove && h("button", { name: "start", class: "start" }, startLabel),
       spec.isLoss && h("button", { name: "log", "aria-pressed": this.isLog, title: "Logarithmic scale" }, "log"));
   }
@@ -216,6 +246,15 @@ class Chart {
       marker: { size: 5 },
     }));
     Plotly.react(this.plot, traces, this.layout(colours), { displayModeBar: false, showTips: false, doubleClick: "autosize" });
+  }
+
+  /** Return the settings of the x-axis for curves with a single x, to which Plotly would add and subtract 1. */
+  singleX() {
+    const [x, ...others] = new Set(this.lines.flatMap(([, curve]) => (this.spec.byTokens ? curve.tokens : curve.unix)));
+    if (others.length) return {};
+    if (!this.spec.byTokens) return { range: [x - SPAN_SECONDS_MIN, x + SPAN_SECONDS_MIN].map((unix) => new Date(unix * 1000)) };
+    const end = Math.max(x, run.totals.tokens_merged);
+    return { range: [-PADDING * (end || 1), (1 + PADDING) * (end || 1)], ...(!end && { tickvals: [0] }) };
   }
 
   layout(colours) {
@@ -245,7 +284,10 @@ class Chart {
       hovermode: "x unified",
       hoverlabel: { bgcolor: colours.card, bordercolor: colours.line, font: { color: colours.text } },
       uirevision: `${this.isLog} ${showsStart} ${range.value}`, // keeps the zoom when new points arrive
-      xaxis: { ...axis, ...x, showgrid: false, nticks: Math.round(width / 80), tickangle: 0, spikecolor: colours.muted, spikethickness: 1 },
+      xaxis: {
+        ...axis, ...x, ...this.singleX(), showgrid: false, nticks: Math.round(width / 80), tickangle: 0,
+        spikecolor: colours.muted, spikethickness: 1,
+      },
       yaxis: {
         ...axis, type: this.isLog ? "log" : "linear", showline: false, automargin: true, nticks: 6,
         exponentformat: "e", minorloglabels: "complete", hoverformat: ".5~g", autorangeoptions: this.limits, ...this.spec.y,

@@ -27,6 +27,10 @@ export const number = known((value) => {
   return size >= 1000 ? grouped(value) : value.toPrecision(4);
 });
 
+export const NOT_FINITE = "not finite";
+
+export const capitalised = (word) => word[0].toUpperCase() + word.slice(1);
+
 export const duration = known((seconds) => {
   const whole = Math.max(0, Math.round(seconds));
   if (whole < 60) return `${whole} s`;

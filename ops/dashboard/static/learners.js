@@ -1,8 +1,9 @@
 // The table of regions and their learners.
 
 import { byId, h, matches, update } from "./dom.js";
-import { ago, amount, counted, duration, number, percent, rate } from "./format.js";
+import { ago, amount, capitalised, counted, duration, NOT_FINITE, number, percent, rate } from "./format.js";
 import { isLost } from "./marks.js";
+import { hasEnded } from "./overview.js";
 
 const TONES = { silent: "bad", quarantined: "bad", stalled: "warn", training: "good", starting: "info", draining: "info" };
 const RANKS = { bad: 0, warn: 1, good: 2, info: 2, idle: 3 };
@@ -35,7 +36,7 @@ const COLUMNS = [
   ["Tokens", "number wide", (one) => amount(one.tokens)],
   ["Merged share", "number", (one) => percent(one.merged_share)],
   ["Waiting", "number medium", (one) => percent(one.waiting_fraction)],
-  ["Loss", "number medium", (one) => (hasDiverged(one) ? "not finite" : number(one.loss))],
+  ["Loss", "number medium", (one) => (hasDiverged(one) ? NOT_FINITE : number(one.loss))],
   ["Learning rate", "number wide", (one) => number(one.learning_rate)],
   ["Blocked", "number wide", (one) => percent(one.blocked_fraction)],
   ["Last contribution", "number medium", (one, state) => contributed(one.last_contribution_seconds, state)],
@@ -55,8 +56,10 @@ table.addEventListener("click", ({ target }) => {
 
 export function showLearners(state) {
   shown = state;
-  table.classList.toggle("ended", ["finished", "stopped"].includes(state.health.verdict));
-  const head = h("tr", {}, COLUMNS.map(([label, classes]) => h("th", { scope: "col", class: classes.replace("state", "") }, label)));
+  table.classList.toggle("ended", hasEnded(state));
+  const heading = ([label, classes]) =>
+    h("th", { scope: "col", class: classes.replace("state", "") }, label.replace("Tokens", capitalised(state.token_unit)));
+  const head = h("tr", {}, COLUMNS.map(heading));
   const regions = state.regions.toSorted((a, b) => isDeserted(a) - isDeserted(b));
   const bodies = regions.map((region) => regionBody(region, state)).filter(Boolean);
   const empty = h("tbody", { class: "muted" }, fullRow(filter.value ? "No worker matches." : "No worker has joined yet."));
@@ -85,15 +88,15 @@ function regionBody(region, state) {
   const row = (one) => h("tr", { class: tone(one), "data-learner": one.learner },
     COLUMNS.map(([, classes, text]) => h("td", { class: classes }, text(one, state))));
   return h("tbody", {},
-    regionHeading(region, all),
+    regionHeading(region, all, state.token_unit),
     (isFolded ? few : [...live, ...vanished]).map(row),
     isLong && fullRow(h("button", { class: "more", name: region.region }, isFolded ? `Show all ${found.length}` : "Show fewer")));
 }
 
-function regionHeading(region, learners) {
+function regionHeading(region, learners, unit) {
   const present = learners.filter((one) => one.is_expected);
   const summary = present.length
-    ? `${region.num_working} of ${present.length} working · ${rate(region.tokens_per_second)} tokens/s`
+    ? `${region.num_working} of ${present.length} working · ${rate(region.tokens_per_second)} ${unit}/s`
     : counted(learners.length, "worker");
   const squares = present.map((one) => h("i", { class: tone(one), title: `${one.learner}: ${one.state}` }));
   return h("tr", {}, h("th", { class: "region", colspan: COLUMNS.length, scope: "rowgroup" }, h("div", {},

@@ -1,7 +1,8 @@
 // The table of sites, in a run with private data.
 
 import { byId, h, update } from "./dom.js";
-import { amount, number, percent } from "./format.js";
+import { amount, NOT_FINITE, number, percent } from "./format.js";
+import { hasEnded } from "./overview.js";
 
 const METRICS_SHOWN = 4;
 
@@ -15,9 +16,9 @@ const COLUMNS = [
   ["Passes", "number medium", (site) => site.passes?.toFixed(1) ?? "–"],
 ];
 
-export function showSites({ sites, site_mean: mean, is_live, health }) {
+export function showSites({ sites, site_mean: mean, is_live, health, token_unit }) {
   byId("sites-card").hidden = !sites.length;
-  const isActive = is_live && health.verdict !== "finished";
+  const isActive = is_live && !hasEnded({ health });
   const metrics = metricColumns(sites);
   const cell = (classes, ...content) => h("td", { class: classes }, content);
   const values = (validation) => metrics.map(({ name, classes }) => cell(classes, value(validation, name)));
@@ -25,7 +26,7 @@ export function showSites({ sites, site_mean: mean, is_live, health }) {
   const row = (site) => h("tr", { class: isActive && !site.num_live ? "warn" : "", "data-site": site.site },
     COLUMNS.map(([, classes, text]) => cell(classes, text(site, isActive))),
     values(site.validation),
-    cell("number wide", validatedAt(site)));
+    cell("number wide", validatedAt(site, token_unit)));
   update(byId("sites"),
     h("thead", {}, h("tr", {},
       COLUMNS.map(([label, classes]) => heading(label, classes)),
@@ -59,11 +60,11 @@ function metricColumns(sites) {
   return names.slice(0, METRICS_SHOWN).map((name, index) => ({ name, classes: index ? "number wide" : "number" }));
 }
 
-const finite = (figure) => (figure === null ? "not finite" : number(figure));
+const finite = (figure) => (figure === null ? NOT_FINITE : number(figure));
 const value = (validation, name) => (Object.hasOwn(validation, name) ? finite(validation[name]) : "–");
 
-function validatedAt({ is_final, validated_tokens, validation }) {
+function validatedAt({ is_final, validated_tokens, validation }, unit) {
   if (validated_tokens === null) return "never";
-  const model = is_final ? "final model" : `${amount(validated_tokens)} tokens`;
+  const model = is_final ? "final model" : `${amount(validated_tokens)} ${unit}`;
   return validation.num_examples ? `${model}, on ${amount(validation.num_examples)} rows` : model;
 }

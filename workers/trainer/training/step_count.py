@@ -50,7 +50,8 @@ def log_steps(
     count, batching = plan_steps(config, task, budget, num_ranks, record), _batching(config, task)
     tokens_per_step = int(count.budget_per_step)
     size = f"{tokens_per_step:,} {token_unit(task)}"
-    fields = {"tokens_per_step": tokens_per_step, "unit": token_unit(task), "can_sample": task.can_sample}
+    fields: dict[str, object] = {"tokens_per_step": tokens_per_step, "unit": token_unit(task)}
+    fields |= {"can_sample": task.can_sample}
     fields |= {"batch_size": batching.batch_size, "gradient_accumulation": batching.accumulation}
     warmup = warmup_end(task.settings, record)  # `shared_settings` would download the weights
     if record is not None:

@@ -135,3 +135,42 @@ def test_the_burst_of_merges_after_an_outage_does_not_shorten_the_time_left():
     left = [round(Trends(samples[:end], 1).seconds_left(0.5, Budget(tokens=1000))) for end in range(100, 200)]
     assert left == [500] * 13 + [250] * 87
     assert Trends(samples, 1).history({}).outages == (Point(191, 102, 90),)
+
+
+def paused_run(pauses, *, backlog_seconds, seconds=400):
+    """Train 1 token a second, with a round in each 2 s. In a pause, the workers go on for `backlog_seconds`."""
+    samples, trained, merged, rounds = [], 0, 0, 0
+    for at in range(2, seconds, 2):
+        waited = max((at - begin for begin in pauses if begin < at <= begin + 26), default=0)
+        trained += 2 * (waited <= backlog_seconds)
+        if not waited:
+            merged, rounds = min(trained, merged + 14), rounds + 1
+        samples.append(Sample(seq=at, unix=at, seconds=at, rounds=rounds, tokens_merged=merged))
+    return samples
+
+
+@pytest.mark.parametrize("backlog_seconds", [0, 26])
+def test_a_pause_of_the_outer_is_marked_and_does_not_change_the_time_left(backlog_seconds):
+    samples = paused_run([100], backlog_seconds=backlog_seconds)
+    left = {round(Trends(samples[:end], 1).seconds_left(0.5, Budget(tokens=1000))) for end in range(40, len(samples))}
+    assert left == {500}
+    assert Trends(samples, 1).history({}).pauses == (Point(100, 100, 26),)
+
+
+def test_pauses_that_keep_recurring_count_in_the_time_left():
+    samples = paused_run(range(52, 400, 52), backlog_seconds=0)
+    assert Trends(samples, 1).seconds_left(0.5, Budget(tokens=1000)) == pytest.approx(1000)
+
+
+def test_a_longer_interval_is_no_pause():
+    samples = [Sample(seq=t, unix=t, seconds=t, rounds=min(t, 20 + t // 40)) for t in range(1, 200)]
+    assert not any(Trends(samples[:end], 1).history({}).pauses for end in range(1, len(samples)))
+
+
+def test_a_broker_that_has_never_answered_is_awaited_before_it_is_unreachable(monkeypatch):
+    monkeypatch.setattr("isles.ops.monitor.source.UNREACHABLE_SECONDS", 0.0)
+    monkeypatch.setattr("isles.ops.monitor.source.POLL_SECONDS", 0.01)
+    with RunSource(BrokerEndpoint(str(free_address()))) as source:
+        assert view_with(source, lambda view: view.revision).health.verdict == "waiting"
+        monkeypatch.setattr("isles.ops.monitor.source.START_SECONDS", 0.0)
+        view_with(source, lambda view: view.health.verdict == "unreachable")
