@@ -6,7 +6,9 @@ The public names are imported on first use, so `import isles` loads no tensor li
 from __future__ import annotations
 
 import importlib
+import os
 import pkgutil
+import sys
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -34,6 +36,11 @@ __all__ = [
 
 # In a checkout this folder holds no subpackage, and must not hide those of an installed copy.
 __path__ = pkgutil.extend_path(__path__, __name__)
+
+if "SCRIPT_JOURNAL" in os.environ:  # a launcher has started this process as a script, and wants to know its files
+    from isles.proto.observability import script_observer
+
+    script_observer.start(list(sys.modules.values()))
 
 _MODULES: Final = {
     "BaseTask": "isles.workers.trainer.tasks.base",

@@ -89,9 +89,9 @@ METRICS_MAX: Final = 34
 METRIC_NAME_MAX: Final = 64
 METRIC_VALUE_MAX: Final = 1e38
 """Larger metric values count as infinite, so that sums and float32 consumers cannot overflow."""
-SCRIPT_SETTINGS_MAX: Final = 128
+SCRIPT_SETTINGS_MAX: Final = 512
 SCRIPT_TEXT_MAX: Final = 200
-"""With `SCRIPT_SETTINGS_MAX`, room for a long command line with paths, in a small part of a status."""
+"""With `SCRIPT_SETTINGS_MAX`, room for a long command line, the values in config files and the digests of files."""
 LOSS_METRIC: Final = "loss"
 LEARNING_RATE_METRIC: Final = "learning_rate"
 UNUSED_REASON: Final = "unused: the run had already finished. Raise its budget to train further"
@@ -1563,7 +1563,7 @@ class Report(Message):
     metrics: Metrics = {}
     """A worker's validation, or an evaluator's `num_examples`. From a worker, only this and `versions` are read."""
     settings: Annotated[dict[ScriptText, ScriptText], Field(max_length=SCRIPT_SETTINGS_MAX)] = {}
-    """Instead of all that, once a script has joined: its arguments and its optimizers' settings, without secrets."""
+    """Instead of all that, once a script has joined: its arguments, optimizers, configs and files, without secrets."""
 
 
 class Done(Message):

@@ -45,7 +45,7 @@ def build(name: str) -> click.Command:
     return supervise
 
 
-def supervisor_of(command: Sequence[str], script_version: Callable[[], str] | None = None) -> ProcessSupervisor:
+def supervisor_of(command: Sequence[str], script_version: Callable[[str], str] | None = None) -> ProcessSupervisor:
     """Create the supervisor of a command line. Raises click.UsageError unless it runs one of `ROLES`."""
     names = [word for program, word in pairwise(command) if os.path.basename(program) == "isles" and word in ROLES]
     if not names:

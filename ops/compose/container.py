@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -258,9 +258,17 @@ def _run_script(share: Share, script: Script, logger: Logger) -> None:
                 execute(script.command)
 
 
-def _script_version() -> str:
-    script = Share.read(KEYS_DIR).script
-    return digest_of(script.model_dump_json().encode()) if script else ""
+def _script_version(store: str) -> str:
+    return _script_version_at((KEYS_DIR / FILE_NAME).stat().st_mtime_ns, store)
+
+
+@lru_cache(maxsize=1)
+def _script_version_at(_share_time: int, store: str) -> str:
+    """Look for edits once for each `docker compose up`, so that saving a file starts no script."""
+    from isles.ops.compose.script_edits import journal_of, last_edit
+
+    script, edit = Share.read(KEYS_DIR).script, last_edit(journal_of(SCRIPT_DIR.parent, store))
+    return digest_of((script.model_dump_json() + edit).encode()) if script else ""
 
 
 def _supervise(arguments: Sequence[str], share: Share) -> int:

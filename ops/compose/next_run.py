@@ -16,7 +16,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import Final
 
-from isles.brokers.core.ledger import run_record
+from isles.brokers.core.ledger import STORE_NAME, run_record
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.store.index import Index
 from isles.brokers.store.local.lock import StoreLock
@@ -25,8 +25,10 @@ from isles.brokers.store.store import BESIDE_STORE, INDEX_NAME
 from isles.ops.compose.inputs import inputs_of
 from isles.ops.compose.owner import compose_command, project_name
 from isles.ops.compose.replaced_run import write_results
+from isles.ops.compose.script_edits import journal_of, recorded_digests
 from isles.ops.compose.share import SCRIPT_PREFIX, read_last_settings
 from isles.ops.follow.result_folder import RUNS, ResultFolder
+from isles.ops.launcher.script_version import find_edits
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, StoreLockedError, UsageError
 from isles.proto.observability.logs import Logger
@@ -157,7 +159,14 @@ class RunVolumes:
 
     def _check_repeated(self, name: str, settings: Mapping[str, str], *, has_begun: bool) -> None:
         last = read_last_settings(self.last_settings)
-        if last is None or not (keys := sorted({key for key, _ in last.items() ^ settings.items()})):
+        if last is None:
+            return
+        differing = {key for key, _ in last.items() ^ settings.items()}
+        keys = sorted(key for key in differing if key == SCRIPT_PREFIX or not key.startswith(SCRIPT_PREFIX))
+        store = query_index(self.store, lambda index: index.value(STORE_NAME) or b"").decode()
+        journal = journal_of(self.last_settings.parent, store)
+        keys += filter(None, find_edits(recorded_digests(last), recorded_digests(settings), journal))
+        if not keys:
             return
         if has_begun:
             keys = [key.removeprefix(SCRIPT_PREFIX) or "the command after `--`" for key in keys]

@@ -21,11 +21,12 @@ from isles.ops.cli.options import load_config
 from isles.ops.compose.flags import NEW_RUN, SECTIONS
 from isles.ops.compose.inputs import check_local, check_on_hub, inputs_of
 from isles.ops.compose.owner import compose_command, next_run_command, project_name
+from isles.ops.compose.script_edits import edits_since, recorded_digests
 from isles.ops.compose.share import SCRIPT_PREFIX, Setting, Share, read_last_settings
 from isles.ops.format import percent
 from isles.ops.launcher.defining_site import has_private_data
 from isles.ops.launcher.init_run import init_broker
-from isles.ops.launcher.script_version import changed_part
+from isles.ops.launcher.script_version import refusal_of_edits
 from isles.ops.launcher.temporary_broker import broker_in_thread
 from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.config.credentials import without_secrets
@@ -76,6 +77,8 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
     if settings != last or not (status and status.has_ended):  # a finished run needs no data to give its results
         _check_inputs(share, config, record, input_dir)
     if settings == last and (record is not None or share.new_run is None):
+        if record is not None and status is not None and status.has_ended:
+            _refuse_edits(share, last_file, status, store)
         return
     check_task(config.section("run", RunSettings).task)
     if record is None:
@@ -88,15 +91,17 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
         has_other_inputs = last is not None and any(last.get(f"task.{n}") != settings.get(f"task.{n}") for n in LOCAL)
         try:
             new = _with_settings(record, config, last, has_other_inputs=has_other_inputs)
-            _check_script(
-                share, record, last, is_over=bool(status and status.has_ended) and new.budget == record.budget
-            )
+            _check_script(share, record, last)
         except OfflineError:
             raise
         except UsageError as error:
             assert status is not None
             run = "a finished run" if status.has_ended else f"an unfinished run, at {percent(status.progress)},"
             raise ConfigError(_other_run_text(str(error), run, store)) from error
+        if status is not None and status.has_ended and new.budget == record.budget:
+            _refuse_edits(share, last_file, status, store)
+            kept = recorded_digests(last or {})  # those of 0.13.0 are its only record of the imported files
+            settings = {SCRIPT_PREFIX + name: one for name, one in kept.items()} | settings
         if changes := differences(record, new):
             _check_effect(store, new, share.patience, format_changes(changes))
             try:
@@ -125,18 +130,19 @@ def stated_settings(share: Share) -> dict[str, str]:
     return {key: without_secrets(str(one.value)) for key, one in config.stated.items()} | digests
 
 
-def _check_script(share: Share, record: RunRecord, last: Mapping[str, str] | None, *, is_over: bool) -> None:
-    """Raise ConfigError if a run would switch to or from a script, or pass for the result of an edited one."""
-    digests = {
-        key.removeprefix(SCRIPT_PREFIX): one for key, one in (last or {}).items() if key.startswith(SCRIPT_PREFIX)
-    }
+def _check_script(share: Share, record: RunRecord, last: Mapping[str, str] | None) -> None:
+    """Raise ConfigError if a run would switch to or from a script."""
     if share.script is None:
-        if digests:
+        if recorded_digests(last or {}):
             raise ConfigError("it was trained by a script, and FLAGS has no command after `--`")
     elif record.task:
         raise ConfigError(f"it trains the task {record.task}, and FLAGS has a script")
-    elif is_over and (what := changed_part(digests, share.script.digests)):
-        raise ConfigError(f"{what} has changed since, so its model is the earlier script's")
+
+
+def _refuse_edits(share: Share, last_file: Path, status: Status, store: Place) -> None:
+    """Raise ConfigError if a finished run would pass for the result of an edited project."""
+    if share.script is not None and (text := refusal_of_edits(edits_since(last_file, share.script, status))):
+        raise ConfigError(_other_run_text(text, "a finished run", store))
 
 
 def _load(sections: Sequence[str], settings: Sequence[Setting]) -> Config:

@@ -8,10 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from isles.ops.compose.requirements import install, remove_unused
+from isles.ops.compose.script_edits import journal_of
 from isles.ops.compose.script_files import ScriptFiles
 from isles.ops.compose.share import Script
 from isles.ops.follow.result_folder import RunMark
+from isles.ops.launcher.script_version import forget_edits
 from isles.proto.observability.logs import Logger
+from isles.proto.observability.script_journal import observing_variables
 from isles.workers.learner.comm.run_record import read_status
 from isles.workers.learner.environment import worker_settings
 from isles.workers.learner.settings import WorkerSettings
@@ -29,4 +32,8 @@ def entered(script: Script, files: ScriptFiles, environments: Path, logger: Logg
         remove_unused(environments)
         os.chdir(files.work.update())
         os.environ.update(script.variables, PWD=os.getcwd())
+        journal = journal_of(files.work.parent.parent, status.store_id)
+        journal.parent.mkdir(exist_ok=True)
+        forget_edits(journal)
+        os.environ.update(observing_variables(journal, os.environ))
         yield

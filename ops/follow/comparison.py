@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,11 +17,13 @@ from isles.ops.format import amount, metric_text, percent, seconds_text
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
 from isles.proto.runtime.advice import advised
+from isles.workers.learner.comm.file_settings import FILE_PREFIX
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 from isles.workers.trainer.training.saved_models import is_result
 
 COLUMNS: Final = ("run", "ended", "workers", "tokens", "time", "best loss", "last loss")
 """Each further metric gets a column with its last value. It has no best one, since higher may be better."""
+IMPLIED_PREFIX: Final = re.compile(r"^(task|run|command|file)\.")
 
 
 class Result(NamedTuple):
@@ -34,6 +37,8 @@ class Result(NamedTuple):
 
     def knows(self, key: str) -> bool:
         """Whether a missing key means the default. Before 0.9.0, only the model kept some of the settings."""
+        if key.startswith(FILE_PREFIX):  # that a file was not used follows from another difference
+            return key in self.settings
         if is_of_script(key):  # private sites send no command, and releases before 0.13.0 sent nothing
             return key.partition(".")[0] in self.settings
         is_described = key.startswith("task.") and key.removeprefix("task.") not in INPUT_PATHS
@@ -110,4 +115,4 @@ def _differences(run: Result, runs: Sequence[Result]) -> Iterator[str]:
     for key in filter(run.knows, sorted({key for one in peers for key in one.settings})):
         if len({one.settings.get(key) for one in peers if one.knows(key)}) > 1:
             value = str(run.settings.get(key, "default"))[: 8 if key.endswith("_digest") else None].replace("\n", ",")
-            yield f"{key.removeprefix('task.').removeprefix('run.').removeprefix('command.')}={value}"
+            yield f"{IMPLIED_PREFIX.sub('', key)}={value}"

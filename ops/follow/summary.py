@@ -166,8 +166,8 @@ _T = TypeVar("_T")
 
 
 def is_of_script(key: str) -> bool:
-    """Return whether a key of `Summary.settings` describes a script's command line or optimizers."""
-    return key.partition(".")[0] in ("command", "optimizer")
+    """Return whether a key of `Summary.settings` describes a script's command line, optimizers or files."""
+    return key.partition(".")[0] in ("command", "optimizer", "config", "file")
 
 
 def chosen_evenly(values: Sequence[_T], num_max: int) -> list[_T]:

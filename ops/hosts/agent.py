@@ -19,7 +19,7 @@ from typing import IO, Final, Protocol
 
 from isles.ops.hosts.bootstrap import DISK_REMEDY, say
 from isles.ops.hosts.errors import HostError
-from isles.ops.hosts.messages import LOG_BYTES_MAX, AgentReport, Cursor, Job, Request
+from isles.ops.hosts.messages import JOURNAL_NUMBER, LOG_BYTES_MAX, AgentReport, Cursor, Job, Request
 from isles.ops.hosts.tunnel import Tunnel
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.run_dir import RunFolder
@@ -27,6 +27,7 @@ from isles.proto.auth.secret_files import remove_secret, write_secret
 from isles.proto.errors import UsageError
 from isles.proto.observability.printed_errors import ERROR_PREFIX
 from isles.proto.observability.rotation import open_part
+from isles.proto.observability.script_journal import journal_in
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
 from isles.proto.transport.address import Address
@@ -149,11 +150,12 @@ class LogSpool:
     def read(self, job: Job, cursor: Cursor, *, is_final: bool) -> tuple[dict[int, str], Cursor]:
         """Return new text by file number, and the position after it. A partial line waits unless `is_final`."""
         ranks = [job.name, *(f"{job.name}.rank{rank}" for rank in range(1, job.num_ranks))]
-        paths = [self._folder.log(job.name), *map(self._folder.errors, ranks)]
+        paths = dict(enumerate([self._folder.log(job.name), *map(self._folder.errors, ranks)]))
+        paths |= {JOURNAL_NUMBER: journal_in(self._folder.logs)} if job.is_script else {}
         cursor = cursor if cursor.spool == self._id else Cursor()
         offsets, parts, texts = dict(cursor.offsets), dict(cursor.parts), {}
         limit = LOG_BYTES_MAX // len(paths)
-        for number, path in enumerate(paths):
+        for number, path in paths.items():
             with suppress(FileNotFoundError):
                 part, offset, data, is_current = _read_from(path, parts.get(number, 1), offsets.get(number, 0), limit)
                 whole = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1

@@ -12,9 +12,10 @@ from pydantic import ValidationError
 
 from isles.ops.format import printable
 from isles.ops.hosts.host_list import Host
-from isles.ops.hosts.messages import AgentReport, Cursor
+from isles.ops.hosts.messages import JOURNAL_NUMBER, AgentReport, Cursor
 from isles.ops.run_dir import RunFolder
 from isles.proto.observability import rotation
+from isles.proto.observability.script_journal import journal_in, journal_text, parse_journal
 from isles.proto.runtime.atomic_files import atomic_write
 
 OTHERS_EVENTS: Final = re.compile(r"(child|host|relay|fault)\.|run\.(finished|stopping)|contribution\.(kept|forwarded)")
@@ -56,6 +57,8 @@ class LogSink:
                 if text := report.logs.get(number):
                     lines = (self._clean(line, is_structured=number == 0) for line in re.split(r"[\r\n]+", text))
                     rotation.append(path, "".join(f"{line}\n" for line in lines if line).encode())
+            if text := journal_text(parse_journal(report.logs.get(JOURNAL_NUMBER, ""))):
+                rotation.append(journal_in(self._folder.logs), text.encode())
 
     def _clean(self, line: str, *, is_structured: bool) -> str:
         with suppress(ValueError, RecursionError):

@@ -9,12 +9,15 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 from isles.ops.hosts.errors import one_line
 
 RANKS_MAX: Final = 256
+JOURNAL_NUMBER: Final = RANKS_MAX + 1
+"""The file number of a script's journal of files."""
 LOG_BYTES_MAX: Final = 1 << 18
 """Log text per report. With four reports a second, this also limits how fast a host can write to the run folder."""
 
 Label = Annotated[str, Field(max_length=200), AfterValidator(one_line)]
 RemotePath = Annotated[str, Field(max_length=4096)]
 """A path on the host. The launcher only ever sends it back."""
+FileNumber = Annotated[int, Field(ge=0, le=JOURNAL_NUMBER)]
 Offset = Annotated[int, Field(ge=0, lt=2**63)]
 
 
@@ -76,9 +79,9 @@ class Cursor(_Message):
 
     spool: Label = ""
     """Random ID of the host's log files, which changes if they are deleted."""
-    offsets: dict[Annotated[int, Field(ge=0, le=RANKS_MAX)], Offset] = {}
-    """Bytes by file number: 0 is the structured log, and 1 + N the output of rank N."""
-    parts: dict[Annotated[int, Field(ge=0, le=RANKS_MAX)], Offset] = {}
+    offsets: dict[FileNumber, Offset] = {}
+    """Bytes by file number: 0 is the structured log, 1 + N the output of rank N, and the last a script's journal."""
+    parts: dict[FileNumber, Offset] = {}
     """The part of each rotating file to which its offset refers; 1 if missing."""
 
 
@@ -107,4 +110,4 @@ class AgentReport(_Message):
     """None unless the worker is loading or saving; then whether its memory reached a new peak."""
     cursor: Cursor
     """The position after `logs`."""
-    logs: dict[Annotated[int, Field(ge=0, le=RANKS_MAX)], str] = {}
+    logs: dict[FileNumber, str] = {}

@@ -14,6 +14,7 @@ from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.config.loader import variable_name
+from isles.proto.observability.script_journal import journal_in, observing_variables
 from isles.proto.transport.address import Address
 
 
@@ -27,6 +28,7 @@ def start_worker(job: Job, folder: RunFolder, key: Path, broker: Address) -> Wor
         environment, (program, *arguments) = {**shared, **variables}, job.command
         if job.is_script:
             program = sys.executable if re.fullmatch(r"python[\d.]*", Path(program).name) else program
+            environment |= observing_variables(journal_in(folder.logs), environment)
             return WorkerScriptProcess([program, *arguments], output=output, environment=environment)
         files = ["--config", str(folder.config), "--log-file", str(folder.log(job.name))]
         return ChildProcess([*job.command, *files, "--exit-with-parent"], output=output, environment=environment)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.errors import ConfigError
+from isles.proto.observability.script_journal import journal_in, observing_variables
 from isles.proto.rules.automatic import automatic_keys
 from isles.proto.run.record import RunRecord
 from isles.workers.trainer.training.run_task import RECORD_KEYS
@@ -143,7 +145,7 @@ def plan_script(
         variables[worker] = {
             variable_name(key): str(value) for key, value in (shared | own).items() if value is not None
         }
-        variables[worker]["PYTHONUNBUFFERED"] = "1"
+        variables[worker] |= {"PYTHONUNBUFFERED": "1", **observing_variables(journal_in(folder.logs), os.environ)}
         if gpus:
             places = (number * up.ranks + rank for rank in range(min(up.ranks, len(gpus))))
             variables[worker][GPU_VARIABLE] = ",".join(gpus[place % len(gpus)] for place in places)

@@ -75,8 +75,8 @@ class Supervised:
     region: str = "local"
     route: Route | None = None
     """The way to its broker. None if its settings give none that works, which the process itself will report."""
-    script_version: Callable[[], str] | None = None
-    """Set for a user's script. Once that has ended, only another version, run or budget starts it again."""
+    script_version: Callable[[str], str] | None = None
+    """Set for a user's script, and given the store's ID. An ended script needs another version, run or budget."""
 
 
 class ProcessSupervisor:
@@ -345,7 +345,8 @@ class ProcessSupervisor:
         version, status = self._process.script_version, self._status
         if version is None or status is None or status.run_state is None:
             return ""
-        return f"{version()} {status.store_id} {status.run_state.budget} {status.rollback and status.rollback.at_round}"
+        store, rollback = status.store_id, status.rollback
+        return f"{version(store)} {store} {status.run_state.budget} {rollback and rollback.at_round}"
 
     @property
     def _is_script_done(self) -> bool:

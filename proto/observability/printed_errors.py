@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -12,6 +13,8 @@ from isles.proto.observability.rotation import part_numbers, part_path
 
 ERROR_PREFIX: Final = "isles: "
 """Begins the line with which a command of isles fails."""
+EXIT_PREFIX: Final = "The script failed with "
+"""Begins a line that has a script's exception, which the last line of its traceback would not have in full."""
 RESTART_LINE: Final = "--- started again ---"
 """Separates an error from the output of the next process that writes to the same file."""
 TAIL_BYTES: Final = 1 << 16
@@ -44,7 +47,9 @@ def find_error(lines: Iterable[str]) -> str:
     """
     lines = [RANK_PREFIX.sub("", line) for line in lines]
     own = [line.removeprefix(ERROR_PREFIX) for line in lines if line.startswith(ERROR_PREFIX)]
-    return (own or _last_traceback(lines) or [""])[-1].strip()
+    last_part = takewhile(lambda line: TRACEBACK_LINE not in line, reversed(lines))  # not of a program that it ran
+    noted = [line.removeprefix(EXIT_PREFIX) for line in last_part if line.startswith(EXIT_PREFIX)]
+    return (own or noted or _last_traceback(lines) or [""])[-1].strip()
 
 
 def find_traceback(lines: Iterable[str]) -> str:

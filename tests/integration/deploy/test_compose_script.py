@@ -11,12 +11,12 @@ from support.wait import until
 pytestmark = pytest.mark.long
 
 SCRIPT = """
-import os, sys, torch, tiny_rate
+import json, os, sys, torch, tiny_rate
 from isles import Learner
 
 with open("starts", "a") as file:
     file.write(sys.argv[1] + os.environ["MARK"])
-model = torch.nn.Linear(4, 1)
+model = torch.nn.Linear(4, json.load(open("config.json"))["outputs"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=tiny_rate.RATE)
 with Learner(model, optimizer, checkpoint_dir="saved") as learner:
     for _ in range(int(sys.argv[1])):
@@ -41,6 +41,7 @@ def new_project(start, deploy, tmp_path):
         made.append(project := LocalProject(start, tmp_path / name, deploy.parent))
         (project.folder / ".env").write_text(f"MARK=;\n{variables}")
         (project.folder / "train.py").write_text(SCRIPT)
+        (project.folder / "config.json").write_text('{"outputs": 1}')
         (project.folder / "requirements.txt").write_text("--no-index\ntorch\n./tiny_rate-1.0-py3-none-any.whl\n")
         write_wheel(project.folder, "tiny_rate", "1.0", files={"tiny_rate.py": "RATE = 0.01"})
         return project
@@ -69,8 +70,13 @@ def test_a_script_runs_once_for_each_run_and_an_edit_needs_the_next(new_project)
     assert (project.running["evaluator"].poll(), project.running["evaluator"].output) == (None, "")
     assert project.events("prepare", "requirements.started")
     assert not project.events("worker-us", "requirements.started")
+    assert first["settings"]["config.outputs"] == "1"
+    assert project.events("worker-us", "learner.joined")
     project.down()
 
+    (project.folder / "config.json").write_text('{"outputs": 2}')
+    assert "config.json has changed since" in project.up(*services).output
+    (project.folder / "config.json").write_text('{"outputs": 1}')
     (project.folder / "train.py").write_text(SCRIPT + "\n# edited\n")
     assert "train.py has changed since" in project.up(*services).output
     assert project.up("worker-us", NEXT_RUN="short", FLAGS=f"{FLAGS} 20") is None
@@ -103,6 +109,9 @@ def test_a_region_starts_the_run_and_follows_only_with_a_new_command(new_project
     region.down()
     assert region.up(FLAGS=f"{FIRST_FLAGS} 1000") is None
     region.running["worker"].expect("child.held")
+    home.down()
+    (home.folder / "config.json").write_text('{"outputs": 2}')
+    assert "config.json has changed since" in home.up("follower").output
     assert starts(region) == ["20;", "1000;"]
     assert (region.folder / "results/files/starts").read_text() == "1000;"
 

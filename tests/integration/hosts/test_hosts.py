@@ -11,6 +11,7 @@ from importlib.metadata import version
 import pytest
 
 from isles.ops.cli.main import run as run_command
+from isles.proto.observability.script_journal import journal_in, read_states
 from support.data_server import DataServer
 from support.manual import ROOT, readme_commands
 from support.wait import WAIT_SECONDS
@@ -158,6 +159,7 @@ def test_a_script_follows_the_list_of_hosts_and_exits_without_its_launcher(site,
     process = site.start("up", run.run_dir, *flags, "--", "python", "train.py", tmp_path / "input.txt")
     wait_for_work(run, process, "remote-gpu1")
     assert f"token: {len(SECRET)} other: False file: hello" in (run.run_dir / "logs/remote-gpu1.err").read_text()
+    assert read_states(journal_in(run.run_dir / "logs")).keys() == {"train.py", "shapes.py", "input.txt"}
 
     (tmp_path / "hosts").write_bytes(b"\xef\xbb\xbfoff\r\neu = gpu2  # rented\r\n")
     wait_for_work(run, process, "eu-gpu2")
@@ -172,8 +174,8 @@ def test_a_script_follows_the_list_of_hosts_and_exits_without_its_launcher(site,
     process.kill()
     process.wait()
     two.wait_until_idle()
-    [errors] = two.home.rglob("eu-gpu2.err")
-    assert "has not answered for broker_timeout_seconds = 20" in errors.read_text()
+    [log] = two.home.rglob("eu-gpu2.jsonl")
+    assert "has not answered for broker_timeout_seconds = 20" in log.read_text()
     assert len(list(two.home.rglob("checkpoint.json"))) == 1
     assert_nothing_is_left(site, one, two)
     files = [path for folder in (tmp_path, site.folder) for path in folder.rglob("*") if path.is_file()]

@@ -7,6 +7,8 @@ import sys
 import tempfile
 from contextlib import contextmanager
 
+from isles.proto.observability import script_observer
+
 MODULES = """
 isles.ops.cli.main isles.ops.cli.services isles.ops.cli.up isles.ops.cli.export isles.ops.cli.status
 isles.ops.admin.export isles.ops.launcher.start isles.ops.launcher.launch isles.brokers.service isles.outer.service
@@ -23,6 +25,7 @@ NATIVE_PREFIXES = ("PYTHON", "LC_", "LD_", "MALLOC_", "OMP_", "MKL_", "OPENBLAS_
 APPLIED_LATER = """
 PYTHONPATH PYTHONUNBUFFERED PYTHONDONTWRITEBYTECODE TMPDIR HOME XDG_CACHE_HOME HF_HOME HF_HUB_OFFLINE HF_HUB_DISABLE_XET
 HF_HUB_DISABLE_TELEMETRY HF_HUB_DOWNLOAD_TIMEOUT HF_HUB_ETAG_TIMEOUT TORCHINDUCTOR_CACHE_DIR TEST_START_BARRIER
+SCRIPT_JOURNAL
 """
 """Variables that each forked process reads again."""
 HARMLESS = """
@@ -110,6 +113,8 @@ class Libraries:
         sys.modules["numpy"].random.seed()
         sys.modules["torch"].default_generator.seed()
         sys.modules["sitecustomize"].run_prelude()
+        if script_observer.JOURNAL_VARIABLE in os.environ and "isles" in sys.modules:  # as its import would have done
+            script_observer.start(imported=())
 
     def _shadowed(self, folders):
         others = [folder for folder in folders if folder not in self._own_folders]

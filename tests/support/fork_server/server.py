@@ -16,6 +16,7 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
+from isles.proto import startup
 from support.fork_server.client import Client
 from support.fork_server.preload import Libraries
 
@@ -27,6 +28,7 @@ def import_folders(request):
     """Return the folders that the interpreter would put first on `sys.path`."""
     folder, script = Path(request["folder"]), request["program"][0]
     paths = [folder / path for path in request["environment"].get("PYTHONPATH", "").split(os.pathsep) if path]
+    paths = [path for path in paths if path != Path(*startup.__path__)]  # `adapt` does what its sitecustomize would
     if "-P" not in request["options"]:
         paths.insert(0, folder if script.startswith("-") else (folder / script).resolve().parent)
     return list(map(str, paths))
@@ -123,6 +125,7 @@ def run(program):
         sys.stderr.write(f"{end.code}\n")
         return 1
     except BaseException as error:  # noqa: BLE001 - the interpreter prints any
+        sys.last_value = error
         sys.excepthook(*sys.exc_info())
         return -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
     return 0

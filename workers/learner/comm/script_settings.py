@@ -1,4 +1,4 @@
-"""Describe a script's command line and optimizers, by which `isles compare` tells its runs apart."""
+"""Describe a script's command line, optimizers and files, by which `isles compare` tells its runs apart."""
 
 from __future__ import annotations
 
@@ -7,17 +7,21 @@ import re
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Final
 
 from torch.optim import Optimizer
 
 from isles.proto.config.credentials import REDACTED, is_secret_argument, redact_argument
 from isles.proto.errors import printable
-from isles.proto.messages import SCRIPT_SETTINGS_MAX, SCRIPT_TEXT_MAX
+from isles.proto.messages import SCRIPT_TEXT_MAX
+from isles.proto.observability.script_observer import observer
+from isles.workers.learner.comm.file_settings import FILE_PREFIX, file_settings
 from isles.workers.learner.optimizers.copies import nested_optimizers
 from isles.workers.learner.optimizers.declared_settings import DeclaredSettings
 
+OWN_SETTINGS_MAX: Final = 128
+"""Of the command and the optimizers. With the limits for files, this stays within `SCRIPT_SETTINGS_MAX`."""
 NAME: Final = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=|$)|(\+*[A-Za-z][\w./-]*)=(?=[^=])")
 """Starts an argument: an option, or an assignment such as Hydra's."""
 
@@ -27,7 +31,7 @@ def script_settings(optimizers: Sequence[Optimizer], *, is_private: bool, has_tr
 
     Args:
         optimizers: The script's optimizers.
-        is_private: Leave out the command, which may name the data, and any other text that the script has chosen.
+        is_private: Leave out the command and the files, which may name the data, and any other text of the script's.
         has_trained: Whether the run has merged work. An optimizer with state may then be anywhere in its schedule.
     """
     found = {} if is_private else _command(sys.argv)
@@ -35,13 +39,17 @@ def script_settings(optimizers: Sequence[Optimizer], *, is_private: bool, has_tr
     if not (has_trained and any(getattr(optimizer, "state", None) for optimizer in inner)):
         found = _optimizers(inner, is_private=is_private) | found
 
+    found = dict(list(found.items())[:OWN_SETTINGS_MAX])
+    if not is_private:
+        found |= file_settings(Path(observer().directory), observer().inputs())
+
     def shown(text: str) -> str:
         return printable(redact_argument(text, os.environ))[:SCRIPT_TEXT_MAX]
 
-    return {
-        shown(key): REDACTED if is_secret_argument(f"{key}={value}") else shown(value)
-        for key, value in list(found.items())[:SCRIPT_SETTINGS_MAX]
-    }
+    def is_secret(key: str, value: str) -> bool:
+        return not key.startswith(FILE_PREFIX) and is_secret_argument(f"{key}={value}")
+
+    return {shown(key): REDACTED if is_secret(key, value) else shown(value) for key, value in found.items()}
 
 
 def _command(argv: Sequence[str]) -> dict[str, str]:

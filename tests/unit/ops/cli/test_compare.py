@@ -74,6 +74,14 @@ def test_a_scripts_arguments_are_compared_only_where_they_are_known(compare):
     assert differing == ["--lr=0.1", "optimizer.lr=0.1", "--lr=default", "optimizer.lr=0.2", "optimizer.lr=0.3", ""]
 
 
+def test_config_values_are_compared_across_files_and_a_file_where_both_runs_used_it(compare):
+    write("a", {"config": "a.yaml", "config.lr": "0.1", "file.a.yaml": "aa", "file.net.py": "11"}, task="")
+    write("b", {"config": "b.yaml", "config.lr": "0.2", "file.b.yaml": "bb", "file.net.py": "22"}, task="")
+    write("private", {"optimizer": "SGD"}, task="")
+    differing = [line.rpartition("set 1")[2].strip() for line in compare(".")[1:]]
+    assert differing[3:] == ["config=b.yaml", "config.lr=0.2", "net.py=22", ""]
+
+
 def test_a_setting_is_compared_under_its_current_name(compare):
     write("old", {"sync.books": "exact", "sync.has_cues": True, "sync.horizon_versions": 64})
     write("new", {"sync.accounting": "exact", "sync.sync_requests": True, "sync.max_staleness": 8})

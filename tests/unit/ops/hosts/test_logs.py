@@ -9,6 +9,7 @@ from isles.ops.hosts.messages import LOG_BYTES_MAX, AgentReport, Cursor, Job
 from isles.ops.run_dir import RunFolder
 from isles.ops.tail.records import parse_record
 from isles.proto.observability import rotation
+from isles.proto.observability.script_journal import journal_in
 
 HOST = Host("us", "gpu1")
 JOB = Job(
@@ -112,3 +113,11 @@ def test_each_line_arrives_once_through_restarts_and_a_wiped_host(folder, tmp_pa
     assert transfer(remote, is_final=True) == "one\ntw\n"
     wiped.errors("us-gpu1.rank1").write_text("a longer first line\n")
     assert transfer(wiped) == "one\ntw\na longer first line\n"
+
+
+def test_a_scripts_journal_arrives_without_anything_else_in_it(folder, tmp_path):
+    remote, job = make_folder(tmp_path / "a"), JOB.model_copy(update={"is_script": True})
+    journal_in(remote.logs).write_text('["train.py", "ab"]\n\x1b[2J\n[1, 2]\n')
+    texts, cursor = LogSpool(remote).read(job, Cursor(), is_final=False)
+    LogSink(folder, HOST).append(AgentReport(start="", is_running=True, cursor=cursor, logs=texts), 2)
+    assert journal_in(folder.logs).read_text() == '["train.py", "ab"]\n'

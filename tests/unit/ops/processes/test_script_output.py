@@ -16,6 +16,7 @@ from isles.ops.processes.supervise import ProcessSupervisor, Supervised
 from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.observability.logs import ListLogger
+from isles.proto.observability.script_journal import journal_in, observing_variables
 from isles.workers.learner.session.startup import _default_log
 from support.wait import until
 
@@ -93,3 +94,21 @@ def test_a_learner_logs_to_the_file_that_the_environment_names(tmp_path, monkeyp
     _default_log("us-0").info("learner.joined")
     assert json.loads((tmp_path / "log").read_text())["event"] == "learner.joined"
     assert not capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("ending", "error"),
+    [
+        ("print('No config.\\n\\nSet FULL_ERROR=1.'); sys.exit(1)", "OSError: No config. Add one."),
+        ("raise", "OSError: No config. Add one."),
+        ("sys.exit('Download it first.')", "Download it first."),
+        ("atexit.register(print, 'leaked'); raise KeyError('price')", "KeyError: 'price'"),
+    ],
+)
+def test_the_whole_exception_is_found_even_without_a_traceback(tmp_path, ending, error):
+    script = f"import atexit, sys\ntry: raise OSError('No config.\\nAdd one.')\nexcept OSError: {ending}"
+    with RunFolder(tmp_path) as folder:
+        command, variables = [sys.executable, "-c", script], observing_variables(journal_in(folder.logs), {})
+        with closing(WorkerScriptProcess(command, output=folder.errors("us-0"), environment=variables)) as process:
+            until(process.poll, "the script's end")
+        assert folder.last_output("us-0") == error

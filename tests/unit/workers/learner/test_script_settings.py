@@ -10,6 +10,8 @@ from isles.workers.learner.comm.script_settings import script_settings
 
 @pytest.fixture
 def describe(monkeypatch):
+    monkeypatch.setattr("isles.workers.learner.comm.script_settings.file_settings", lambda *_: {})
+
     def call(*arguments, optimizers=(), is_private=False, has_trained=False):
         monkeypatch.setattr("sys.argv", ["/project/train.py", *arguments])
         return script_settings(optimizers, is_private=is_private, has_trained=has_trained)

@@ -1,0 +1,81 @@
+"""The journal of the files that a run's scripts have used. Each line is a JSON pair of a path and its state.
+
+A path is relative to the folder in which the script was started. Its state is a digest, `OUTPUT` or `FORGOTTEN`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from isles.proto import startup
+
+JOURNAL_VARIABLE: Final = "SCRIPT_JOURNAL"
+"""The package `isles` looks for it when it is imported."""
+DIRECTORY_VARIABLE: Final = "SCRIPT_DIRECTORY"
+OUTPUT: Final = "output"
+"""A script has written the file. No later line changes that."""
+FORGOTTEN: Final = ""
+"""The file has changed, and the run has gone on."""
+CODE_SUFFIXES: Final = (".py", ".sh")
+CONFIG_SUFFIXES: Final = (".yaml", ".yml", ".toml", ".json", ".ini", ".cfg", ".gin")
+FILE_BYTES_MAX: Final = 1 << 24
+"""Larger files are data or weights, which would take long to read."""
+
+
+def journal_in(logs: Path) -> Path:
+    """Return the journal among the logs of a run folder."""
+    return logs / "script-files"
+
+
+def observing_variables(journal: Path, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables to add to `environment`, so that a script in the present folder writes to `journal`."""
+    folders = filter(None, (os.path.dirname(startup.__file__), environment.get("PYTHONPATH")))
+    return {
+        JOURNAL_VARIABLE: os.path.abspath(journal),
+        DIRECTORY_VARIABLE: os.getcwd(),
+        "PYTHONPATH": os.pathsep.join(folders),
+    }
+
+
+def file_digest(path: Path | str) -> str | None:
+    """Return the digest of a file, or None if it is missing, unreadable or too large."""
+    with suppress(OSError, ValueError):  # a word of a command may be anything
+        if os.path.isfile(path) and os.path.getsize(path) <= FILE_BYTES_MAX:
+            return hashlib.sha256(Path(path).read_bytes()).hexdigest()
+    return None
+
+
+def journal_text(entries: Iterable[tuple[str, str]]) -> str:
+    return "".join(json.dumps(entry) + "\n" for entry in entries)
+
+
+def parse_journal(text: str) -> Iterator[tuple[str, str]]:
+    """Yield the entries. A full disk may have cut a line, and a host may have sent anything."""
+    for line in text.splitlines():
+        with suppress(ValueError, RecursionError):
+            match json.loads(line):
+                case [str(name), str(state)] if name:
+                    yield name, state
+
+
+def append_entries(journal: Path, entries: Iterable[tuple[str, str]]) -> None:
+    """Append to a journal that several processes may share. A failure must not stop the training."""
+    if text := journal_text(entries):
+        with suppress(OSError), journal.open("ab", buffering=0) as file:
+            file.write(text.encode())
+
+
+def read_states(journal: Path) -> dict[str, str]:
+    """Return the last state of each file."""
+    states: dict[str, str] = {}
+    with suppress(OSError):
+        for name, state in parse_journal(journal.read_text(encoding="ascii", errors="replace")):
+            if states.get(name) != OUTPUT:
+                states[name] = state
+    return states
