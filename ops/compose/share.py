@@ -38,7 +38,7 @@ class Script(BaseModel):
     variables: dict[str, str] = Field(default={}, repr=False)
     """Those of `--forward-env`, with their values from `.env`."""
     digests: dict[str, str] = {}
-    """Digests of the command and its files at the last `docker compose up`."""
+    """Digests of the command, and of the files that it names, at the last `docker compose up`."""
 
 
 class Share(BaseModel):

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.proto.config.credentials import REDACTED, is_secret_argument
+from isles.proto.observability.script_journal import CONFIG_SUFFIXES
 
 FILE_PREFIX: Final = "file."
 """Precedes the path in the key of a file's digest."""
@@ -37,7 +38,7 @@ def file_settings(directory: Path, names: Sequence[str]) -> dict[str, str]:
     modules = {name: _read(directory / name) for name in sorted(names) if name.endswith(".py")}
     candidates = (name for name in names if name not in modules and not is_secret_argument(name))
     texts = ((name, _read(directory / name)) for name in candidates)
-    others = dict(islice(((name, text) for name, text in texts if len(text) <= CONFIG_BYTES_MAX), CONFIG_FILES_MAX))
+    others = dict(islice(((name, text) for name, text in texts if _is_listed(name, text)), CONFIG_FILES_MAX))
     listed = dict(islice(modules.items(), MODULES_MAX))
     found = _values(others, set(re.findall(r"\w+", " ".join(modules.values()))))
     found |= {FILE_PREFIX + name: _digest(name, text) for name, text in (others | listed).items()}
@@ -49,6 +50,11 @@ def file_settings(directory: Path, names: Sequence[str]) -> dict[str, str]:
 def reported_digest(path: Path) -> str:
     """Return what `file_settings` would give as the digest of a file."""
     return _digest(path.name, _read(path))
+
+
+def _is_listed(name: str, text: str) -> bool:
+    """Leave out data, and a file of one line, which may be a password that its digest would give away."""
+    return len(text) <= CONFIG_BYTES_MAX and (name.endswith(CONFIG_SUFFIXES) or "\n" in text.strip())
 
 
 def _read(path: Path) -> str:

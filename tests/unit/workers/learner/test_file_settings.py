@@ -63,6 +63,7 @@ def test_a_digest_shows_any_other_edit_but_confirms_no_password(describe):
         for password, data in [("hunter", "rows/a"), ("other", "rows/a"), ("hunter", "rows/b")]
     )
     assert first == rotated
+    assert describe({"login.txt": "hunter\n"}) == describe({"login.txt": "other\n"})
     assert {key for key in first if first[key] != edited[key]} == {"file.a.yaml", "file.b.gin", "file.tokens.py"}
 
 
