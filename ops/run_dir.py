@@ -34,7 +34,7 @@ from isles.proto.observability.printed_errors import find_error, read_last_lines
 from isles.proto.observability.rotation import part_numbers
 from isles.proto.runtime import atomic_files
 from isles.proto.runtime.advice import advised
-from isles.proto.runtime.file_locks import try_lock
+from isles.proto.runtime.file_locks import take_lock, try_lock
 from isles.proto.runtime.private_folders import IGNORE_FILE, make_private
 from isles.proto.transport.address import Address
 
@@ -202,7 +202,7 @@ class RunFolder:
                 "--run-dir."
             ) from error
         try:
-            is_ours = try_lock(lock)
+            is_ours = take_lock(lock)
         except OSError as error:
             lock.close()
             raise UsageError(
