@@ -23,12 +23,12 @@ from conftest import Cluster
 from isles.workers.learner.loop import deadline
 from support.wait import until
 
-def make(name):
-    cluster = Cluster(Path(f"store-{name}"))
+def make(name, **arguments):
+    cluster = Cluster(Path(f"store-{name}-{os.getpid()}"))
     clusters.callback(cluster.close)
     cluster.start_broker()
     cluster.start_outer()
-    return cluster.make(name, checkpoint_dir=name, checkpoint_seconds=600)
+    return cluster.make(name, checkpoint_dir=name, checkpoint_seconds=600, **arguments)
 
 def terminate(number=signal.SIGTERM):
     os.killpg(0, number)
@@ -197,3 +197,24 @@ with a:
         a.train()
 """
     assert run(body)[:2] == (0, {"a": 5})
+
+
+def test_a_signal_to_one_rank_saves_and_ends_all_of_them(run):
+    body = """
+import subprocess, torch
+
+rank = len(sys.argv) - 2
+other = None if rank else subprocess.Popen([sys.executable, *sys.argv, "second rank"])
+torch.distributed.init_process_group("gloo", f"file://{Path('ranks').absolute()}", rank=rank, world_size=2)
+try:
+    with make("b", model=torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))) as b:
+        b.train(2)
+        if rank:
+            signal.raise_signal(signal.SIGTERM)
+        b.train(5)
+finally:
+    if other:
+        print("the other rank's code is", other.wait())
+"""
+    code, steps, output = run(body)
+    assert (code, steps, output.split()[-1]) == (143, {"b": 3}, "143")
