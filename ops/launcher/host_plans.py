@@ -34,7 +34,7 @@ from isles.proto.config.traits import Trait, names_with
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
 from isles.workers.trainer.data.settings import split_sources
-from isles.workers.trainer.data.sources import SPLIT_WORDS
+from isles.workers.trainer.data.sources import is_split_folder
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.training.run_task import task_kind
 
@@ -189,7 +189,7 @@ class HostPlanner:
             return known
         folder = source.rpartition(":")[0]  # FOLDER:CONFIG selects one config of a dataset
         patterns = _local_patterns(source) or (_local_patterns(folder) if os.path.isdir(folder) else [])
-        if os.path.isdir(source) and any(Path(source).name.lower() in words for words in SPLIT_WORDS.values()):
+        if is_split_folder(Path(source)):
             from isles.workers.trainer.data.formats.label_tables import TABLE_NAMES
 
             patterns += [glob.escape(str(Path(source).absolute().with_name(name))) for name in TABLE_NAMES]

@@ -15,7 +15,7 @@ from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.messages import LOSS_METRIC, RunState, Status
 from isles.proto.observability.alert import Alert
-from isles.proto.observability.data_metrics import WAIT_METRIC
+from isles.proto.observability.data_metrics import SKIPPED_METRIC, WAIT_METRIC
 from isles.proto.observability.validation import LossTrend, early_stop_text
 from isles.proto.run.budget_cuts import cooldown_position, is_cooldown_skipped
 from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL
@@ -212,6 +212,11 @@ def _data_problems(view: RunView) -> Iterator[Finding]:
         yield Finding(
             "data.repeated", "info", text, "If that is not intended, start a run with more data or a lower weight."
         )
+    if lost := {one.learner: share for one in view.learners if (share := one.metrics.get(SKIPPED_METRIC, 0.0)) > 0}:
+        most = percent(min(1.0, max(lost.values())))
+        text = f"Up to {most} of the rows that {_few(tuple(lost))} read from a stream cannot be trained on."
+        remedy = "The worker's log names the rows and the reason. To train on them, fix the data and start a new run."
+        yield Finding("data.skipped", "warning", text, remedy, tuple(lost))
     training = [one for one in view.learners if one.state == "training" and one.steps >= DATA_WAIT_STEPS_MIN]
     if waits := {one.learner: wait for one in training if (wait := one.metrics.get(WAIT_METRIC, 0.0)) > DATA_WAIT_MAX}:
         most = percent(min(1.0, max(waits.values())))

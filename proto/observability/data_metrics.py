@@ -12,6 +12,8 @@ PASS: Final = "data_pass"
 """The pass over a source, from 1. Reported only once the source repeats."""
 WAIT_METRIC: Final = "data_wait"
 """Share of the time since its first step that the learner's process has waited for data."""
+SKIPPED_METRIC: Final = "data_skipped"
+"""Share of a stream's rows that the learner's process could not use. Reported only if it is too high."""
 SOURCE_METRIC: Final = re.compile(rf"({SHARE}|{PASS})/(\d{{1,3}}) (.*)")
 
 

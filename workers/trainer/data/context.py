@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.prepared import PreparedData, RowLengths
+from isles.workers.trainer.data.row_counts import is_large_loss
 from isles.workers.trainer.data.settings import DataSettings
 
 CONTEXT_MAX: Final = 1 << 16
@@ -40,8 +41,8 @@ class Context(NamedTuple):
         return cls(max(window, min(limit, CONTEXT_MAX)) if is_fitted else window, window, is_fitted)
 
 
-class NoExamplesError(UsageError):
-    """A split has nothing to train on, perhaps because its prompts alone fill the context."""
+class SkippedRowsError(UsageError):
+    """All or too many rows of a split were skipped, perhaps because their prompts alone fill the context."""
 
     def __init__(self, message: str, row_lengths: Sequence[RowLengths] = ()) -> None:
         super().__init__(message)
@@ -56,23 +57,24 @@ def load_fitted(load: Callable[[Context], PreparedData], context: Context) -> Pr
     """
     tokens = context.window if context.is_fitted else context.tokens
     while True:
-        data: PreparedData | NoExamplesError
+        data: PreparedData | SkippedRowsError
         try:
             data = replace(load(context._replace(tokens=tokens)), context=tokens)
-        except NoExamplesError as error:
+        except SkippedRowsError as error:
             data = error
         sources = data.row_lengths if context.is_fitted else ()
         if (needed := max((_needed(rows, tokens, context.tokens) for rows in sources), default=tokens)) == tokens:
             break
         tokens = needed  # a row that was tokenised only in part may need still more
     for rows in sources:
-        if (count := rows.count_above(tokens)) > CUT_SHARE_MAX * (total := rows.count_above(-1)):
+        count, total = rows.count_above(limit := context.tokens), rows.count_above(-1)
+        if is_large_loss(count, total) if rows.is_validation else count > CUT_SHARE_MAX * total:
             raise UsageError(
-                f"{count:,} of {total:,} rows read from {rows.source} exceed {tokens:,} tokens, the longest context "
-                f"that isles may choose here. Shorten them, pass --context {tokens} to cut off their ends, or start "
+                f"{count:,} of {total:,} rows read from {rows.source} exceed {limit:,} tokens, the longest context "
+                f"that isles may choose here. Shorten them, pass --context {limit} to cut off their ends, or start "
                 "a run with a higher one if the model takes it."
             )
-    if isinstance(data, NoExamplesError):
+    if isinstance(data, SkippedRowsError):
         raise data
     return replace(data, summary=f"{data.summary}; context of {tokens:,} tokens") if tokens > context.window else data
 
@@ -80,9 +82,11 @@ def load_fitted(load: Callable[[Context], PreparedData], context: Context) -> Pr
 def _needed(rows: RowLengths, tokens: int, limit: int) -> int:
     """Double the context until only outliers exceed it."""
     total = rows.count_above(-1)
+    num_hopeless = rows.count_above(limit) if rows.is_validation else 0  # a few of these are cut in any context
     while tokens < limit:
         count, doubled = rows.count_above(tokens), min(limit, 2 * tokens)
-        if count <= CUT_SHARE_MAX * total and count - rows.count_above(doubled) <= max(1, RARE_SHARE * total):
+        is_rare = count - rows.count_above(doubled) <= max(1, RARE_SHARE * total)
+        if is_rare and count - num_hopeless <= CUT_SHARE_MAX * total:
             break
         tokens = doubled
     return tokens

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -23,15 +23,17 @@ from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data import labelled_text, seq2seq, tables, text
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.classes import Classes, missing_classes, stored_classes
-from isles.workers.trainer.data.context import Context, NoExamplesError
+from isles.workers.trainer.data.context import Context, SkippedRowsError
 from isles.workers.trainer.data.encoder import Encoder, tokenizer_fingerprint
 from isles.workers.trainer.data.formats.readers import image_columns, reading, table_batches
 from isles.workers.trainer.data.formats.table import format_of
+from isles.workers.trainer.data.marked_files import mark_rows
 from isles.workers.trainer.data.mixing.mixture import combine
 from isles.workers.trainer.data.notes import PLACES_MAX, Notes, counted
 from isles.workers.trainer.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
 from isles.workers.trainer.data.prepared import RowLengths
 from isles.workers.trainer.data.records.layouts import Layouts
+from isles.workers.trainer.data.row_counts import RowCounts
 from isles.workers.trainer.data.settings import CLASSIFICATION, DataSettings, split_sources
 from isles.workers.trainer.data.sources import (
     NoFilesError,
@@ -40,6 +42,7 @@ from isles.workers.trainer.data.sources import (
     find_sources,
     suggest_streaming_files,
 )
+from isles.workers.trainer.data.split_column import MarkedFiles
 from isles.workers.trainer.data.splits import REPEATED_SHARE, Split, StoredSource, split_stored
 from isles.workers.trainer.data.storage.cache import cached, fingerprint
 from isles.workers.trainer.data.storage.preparation import Builder, write_splits
@@ -90,9 +93,11 @@ def load_text(
     builder_class = seq2seq.Seq2SeqBuilder if is_seq2seq else text.TextBuilder
     weights, each = settings.weights(), settings.per_source()
 
-    def builder(source: DataSettings, others: dict[Path, DataSettings]) -> Callable[[Notes], text.TextBuilder]:
+    def builder(
+        source: DataSettings, others: dict[Path, DataSettings], marked: MarkedFiles | None = None
+    ) -> Callable[[Notes], text.TextBuilder]:
         arguments = (source, tokenizer, template, context, vocab_size, truncate)
-        return partial(builder_class, *arguments, file_settings=others)
+        return partial(builder_class, *arguments, file_settings=others, marked=marked)
 
     if settings.streaming:
         from isles.workers.trainer.data.streaming.dataset import open_streams
@@ -101,6 +106,9 @@ def load_text(
     notes = [Notes() for _ in each]
     found = [find_sources(one, own, images=False) for one, own in zip(each, notes, strict=True)]
     check_disjoint_files(settings, found)
+    for source, files in zip(each, found, strict=True):
+        mark_rows(files, source, each[0])
+    validated = {path: rows for files in found for path, rows in files.marked.validation.items()}
     supplied = {path: source for source, files in zip(each, found, strict=True) for path in files.validation}
     entries = []
     for source, files, own_notes in zip(each, found, notes, strict=True):
@@ -111,7 +119,9 @@ def load_text(
         else:
             own_key, others = key, {}
         files.excluded = [*others]
-        entries.append(_prepare(source, files, own_notes, own_key, builder(source, others)))
+        marked = MarkedFiles(files.marked.train, validated)
+        entries.append(_prepare(source, files, own_notes, own_key, builder(source, others, marked)))
+    _check_rows(entries)
     splits = split_stored([entry.stored for entry in entries], settings.data_version)
     pairs = zip(entries, splits, strict=True)
     parts = [_open(*pair, text.decode_example, tokenizer, counts_examples=False) for pair in pairs]
@@ -137,7 +147,8 @@ def load_images(settings: DataSettings) -> PreparedData:
     settings = settings.model_copy(update=first)
 
     sources = find_sources(settings, notes := Notes(), images=True)
-    entry = _prepare(settings, sources, notes, "images", partial(ImageBuilder, settings), label_of)
+    mark_rows(sources, settings, settings, has_labels=True)
+    entry = _prepare(settings, sources, notes, "images", partial(ImageBuilder, settings, sources.marked), label_of)
     indices = {label: index for index, label in enumerate(entry.metadata["labels"])}
     return _open_rows(entry, partial(decode_example, indices))
 
@@ -150,8 +161,9 @@ def load_labelled_text(
     if settings.layout not in ("auto", CLASSIFICATION) or settings.prompt_column or settings.completion_column:
         raise UsageError(f"This model is a text classifier, which has no other layout. {labelled_text.CHOOSE}")
     sources = find_sources(settings, notes := Notes(), images=False)
+    mark_rows(sources, settings, settings, has_labels=True)
     key = [CLASSIFICATION, tokenizer_fingerprint(tokenizer), context, vocab_size]
-    builder = partial(labelled_text.LabelledTextBuilder, settings, tokenizer, context, vocab_size)
+    builder = partial(labelled_text.LabelledTextBuilder, settings, tokenizer, context, vocab_size, sources.marked)
     entry = _prepare(settings, sources, notes, key, builder, labelled_text.label_of)
     return _open_rows(entry, labelled_text.decode_example, tokenizer)
 
@@ -160,7 +172,8 @@ def load_records(settings: DataSettings) -> PreparedData:
     """Load each record as a dict. Raises UsageError if the data is missing or malformed."""
     settings = _as_one_source(settings, "records")
     sources = find_sources(settings, notes := Notes(), images=False)
-    builder = partial(tables.RecordBuilder, settings)
+    mark_rows(sources, settings, settings, has_labels=True)
+    builder = partial(tables.RecordBuilder, settings, sources.marked)
     return _open_rows(_prepare(settings, sources, notes, "records", builder), tables.decode_record)
 
 
@@ -204,6 +217,7 @@ class _Entry(NamedTuple):
 
 def _open_rows(entry: _Entry, decode: Callable[[bytes], Any], tokenizer: Any = None) -> PreparedData:
     """Open the only source of a task that counts examples."""
+    _check_rows([entry])
     [split] = split_stored([entry.stored], entry.settings.data_version)
     return _open(entry, split, decode, tokenizer, counts_examples=True)
 
@@ -225,19 +239,43 @@ def _prepare(
         "chat_template",
         "streaming",
         "data_weights",
+        "allow_skipped_rows",
     }
+    files = [fingerprint(sources.train), fingerprint(sources.validation), fingerprint(sources.marked.validation)]
     folder, metadata = cached(
-        [key, settings.model_dump(include=names), fingerprint(sources.train), fingerprint(sources.validation)],
+        [key, settings.model_dump(include=names), *files],
         partial(_build, settings, sources, make_builder),
     )
     if "failure" in metadata:
-        raise NoExamplesError(metadata["failure"], [RowLengths(settings.data, metadata["lengths"])])
+        raise SkippedRowsError(metadata["failure"], _row_lengths(settings, metadata))
     classes = {}
     if label_of:
         for name in ["train", "validation"] if sources.validation else ["train"]:
             classes[name] = stored_classes(folder / name, metadata["digest"], metadata["labels"], label_of)
     stored = StoredSource(folder, bool(sources.validation), classes.get("train"), metadata.get("window", 0))
     return _Entry(settings, sources, notes, stored, metadata, classes)
+
+
+def _row_counts(settings: DataSettings, metadata: dict[str, Any]) -> list[tuple[str, RowCounts]]:
+    """Return the name and the counts of the training split, and then of any supplied validation data."""
+    names = {"train": settings.data, "validation": settings.eval_data or f"the validation split of {settings.data}"}
+    return [(names[split], RowCounts.restored(state)) for split, state in metadata["rows"].items()]
+
+
+def _row_lengths(settings: DataSettings, metadata: dict[str, Any]) -> list[RowLengths]:
+    splits = _row_counts(settings, metadata)
+    if not settings.data_rules.fits_context_by_split:
+        return [RowLengths(settings.data, [item for _, rows in splits for item in rows.lengths.items()])]
+    return [RowLengths(name, [*rows.lengths.items()], bool(number)) for number, (name, rows) in enumerate(splits)]
+
+
+def _check_rows(entries: Sequence[_Entry]) -> None:
+    """Raise SkippedRowsError if a split has lost too many rows."""
+    lengths = [rows for entry in entries for rows in _row_lengths(entry.settings, entry.metadata)]
+    for entry in entries:
+        for name, rows in _row_counts(entry.settings, entry.metadata):
+            if entry.settings.limits_skipped_rows and (refusal := rows.refusal(name)):
+                raise SkippedRowsError(refusal, lengths)
 
 
 def _name_groups(split: Split, decode: Callable[[bytes], Any], tokenizer: Any, system_prompt: str) -> str:
@@ -340,7 +378,7 @@ def _open(
         validation_keys=split.keys,
         used_labels=tuple(used),
         system_prompt=metadata.get("system_prompt", ""),
-        row_lengths=[RowLengths(settings.data, metadata.get("lengths", ()))],
+        row_lengths=_row_lengths(settings, metadata),
     )
 
 
@@ -361,11 +399,12 @@ def _build(
                 name = settings.data if split == "train" else settings.eval_data or settings.data
                 failure = f"{name} has no usable {split} examples."
                 failure = " ".join([failure, *notes.sentences(), "Fix the data or pass other files."])
-                if not any(notes.lengths):
+                if not any(notes.rows.lengths):
                     raise UsageError(failure)
-                return {"failure": failure, "lengths": list(notes.lengths.items())}  # cached for `load_fitted`
+                return {"failure": failure, "rows": notes.state()["splits"]}  # cached for `load_fitted`
             digests.append(digest)
+            notes.split = "validation"
     metadata = builder.describe()
     digest = digest_of(json.dumps([digests, metadata["labels"]]).encode())
     counted_items = {"warnings": notes.sentences(), "totals": dict(notes.totals), "tallies": notes.tallies()}
-    return {**metadata, "digest": digest, "lengths": list(notes.lengths.items()), **counted_items}
+    return {**metadata, "digest": digest, "rows": notes.state()["splits"], **counted_items}

@@ -19,13 +19,14 @@ from isles.proto.errors import UsageError
 from isles.workers.trainer.data.formats.label_tables import OTHER_LABELS, TABLE_NAMES, LabelTables, label_names
 from isles.workers.trainer.data.formats.readers import image_columns, reading, table_batches
 from isles.workers.trainer.data.formats.table import format_of
-from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.notes import Notes, RecordError, UnwantedError
 from isles.workers.trainer.data.records.fields import Report
 from isles.workers.trainer.data.records.labels import image_label, note_doubtful_labels
 from isles.workers.trainer.data.records.nested import NestedColumns, declared_names
-from isles.workers.trainer.data.records.values import column_key
+from isles.workers.trainer.data.records.values import column_key, is_empty
 from isles.workers.trainer.data.row_keys import key_of_bytes
 from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.split_column import MarkedFiles, MarkedRows
 from isles.workers.trainer.data.storage.progress import ReadProgress
 from isles.workers.trainer.data.storage.store import Keyed
 from isles.workers.trainer.data.text import PREVIEW_RECORDS
@@ -82,8 +83,9 @@ def _folder_classes(files: list[Path], known: set[str]) -> dict[Path, str]:
 class ImageBuilder:
     """Converts files to stored examples. Every image is decoded once, so a broken one cannot stop training later."""
 
-    def __init__(self, settings: DataSettings, notes: Notes) -> None:
+    def __init__(self, settings: DataSettings, marked: MarkedFiles, notes: Notes) -> None:
         self._settings = settings
+        self._marked = marked
         self._notes = notes
         self._nested = NestedColumns(settings)
         self._declared: dict[str, None] = {}
@@ -94,13 +96,14 @@ class ImageBuilder:
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
         """Yield the examples of one split. The training split must come first."""
         self._found.append(set())
-        version = self._settings.data_version
+        version, marked = self._settings.data_version, self._marked.of_split(is_training=len(self._found) == 1)
         tables = LabelTables(
             [path for path in files if DataRules(version).reads_label_tables and path.name in TABLE_NAMES],
             self._settings,
             self._notes,
+            marked,
         )
-        files = [path for path in files if path not in tables.paths]
+        files = [path for path in files if path not in tables.paths and tables.wants(path)]
         classes = _folder_classes([path for path in files if not tables.covers(path)], self._found[0])
         if classes and self._settings.label_column:
             remedy = f"The folder names are the classes. To use the column, put it in {TABLE_NAMES[0]} with file_name."
@@ -109,10 +112,9 @@ class ImageBuilder:
         for path in files:
             with reading(path), progress.open(path) as file:
                 if format_of(path, version).is_image_table:
-                    rows = self._table(path, file)
+                    rows = self._table(path, file, marked.get(path))
                 elif path not in classes:
-                    reason = f"no single label in {' or '.join(TABLE_NAMES)}"
-                    self._notes.skip("file", reason if tables.covers(path) else "not an image in a class folder", path)
+                    self._notes.reject("file", tables.why_no_class(path), path)
                     continue
                 else:
                     rows = iter([(str(path), classes[path], file.read(min(path.stat().st_size, IMAGE_BYTES_MAX + 1)))])
@@ -144,41 +146,46 @@ class ImageBuilder:
             with warnings.catch_warnings(action="error", category=Image.DecompressionBombWarning):
                 image = _decode(data)
         except Exception:  # noqa: BLE001 - Pillow's decoders raise many unrelated types
-            self._notes.skip("image", "broken, too many pixels or an unsupported format", place)
+            self._notes.reject("image", RecordError("broken, too many pixels or an unsupported format"), place)
             return False
         self._count += 1
+        self._notes.rows.num_kept += 1
         self._found[-1].add(label)
         if len(self._previews) < PREVIEW_RECORDS:
             parts = [{"text": f"{place} ({image.width}x{image.height}): ", "trained": False}]
             self._previews.append({"text": label, "parts": [*parts, {"text": label, "trained": True}]})
         return True
 
-    def _table(self, path: Path, file: BinaryIO) -> Iterator[tuple[str, str, bytes]]:
+    def _table(self, path: Path, file: BinaryIO, rows: MarkedRows | None) -> Iterator[tuple[str, str, bytes]]:
         number, columns, version = 0, None, self._settings.data_version
         for batch in table_batches(path, file):
-            image_column, label_column, names = columns = columns or self._columns(path, batch.schema)
-            for image, value in zip(batch[image_column].to_pylist(), self._labels(batch, label_column), strict=True):
+            image_column, label_column, names = columns = columns or self._columns(path, batch.schema, rows)
+            images, others = batch[image_column].to_pylist(), batch.drop_columns([image_column]).to_pylist()
+            for image, record in zip(images, others, strict=True):
                 number += 1
+                place, value = f"{path}, row {number}", self._label(record, label_column)
+                if rows and not rows.wants(record, place, self._notes):
+                    continue
                 is_score = isinstance(value, float) and not value.is_integer()
                 is_verbatim = names or is_score or not DataRules(version).normalises_labels
                 label = value if is_verbatim else image_label(value, version)
-                place = f"{path}, row {number}"
                 data = image.get("bytes") if isinstance(image, dict) else image
                 if not data:  # a path in a downloaded table must not select a local file
-                    self._notes.skip("row", "the image is not embedded in the table", place)
+                    kind = RecordError if image else UnwantedError
+                    self._notes.reject("row", kind("the image is not embedded in the table"), place)
                 elif not isinstance(label, int | str) or label in ("", -1) or "\0" in str(label):
-                    self._notes.skip("row", "no class label", place)
+                    kind = UnwantedError if is_empty(label) or label == -1 else RecordError
+                    self._notes.reject("row", kind("no class label"), place)
                 elif names and label not in range(len(names)):
-                    self._notes.skip("row", "the label is not one of the declared classes", place)
+                    self._notes.reject("row", RecordError("the label is not one of the declared classes"), place)
                 else:
                     yield place, names[int(label)] if names else str(label), data
 
-    def _labels(self, batch: Any, column: str) -> Iterator[Any]:
-        for record in batch.select([column]).to_pylist():
-            row = {column_key(name): value for name, value in self._nested.flatten(record).items()}
-            yield row.get(column_key(self._settings.label_column or column))
+    def _label(self, record: dict[str, Any], column: str) -> Any:
+        row = {column_key(name): value for name, value in self._nested.flatten({column: record[column]}).items()}
+        return row.get(column_key(self._settings.label_column or column))
 
-    def _columns(self, path: Path, schema: Any) -> tuple[str, str, list[str]]:
+    def _columns(self, path: Path, schema: Any, rows: MarkedRows | None) -> tuple[str, str, list[str]]:
         """Return the image column, the label column and the class names that the table declares."""
         images = image_columns(schema)
         labels = [name for name in schema.names if column_key(name) in label_names(self._settings)]
@@ -189,7 +196,8 @@ class ImageBuilder:
                 "Choose the labels with --label-column."
             )
         names = declared_names(schema, column_key(self._settings.label_column or labels[0]))
-        unused = dict.fromkeys((name for name in schema.names if name not in (images[0], labels[0])), True)
+        used = {column_key(images[0]), column_key(labels[0]), rows.column if rows else None}
+        unused = {name: True for name in schema.names if column_key(name) not in used}
         Report(self._notes, str(path)).ignored("column", unused, OTHER_LABELS)
         self._declared.update(dict.fromkeys(names))
         return images[0], labels[0], names

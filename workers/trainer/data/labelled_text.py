@@ -19,7 +19,7 @@ from isles.workers.trainer.data.encoder import special_tokens
 from isles.workers.trainer.data.formats.label_tables import label_names
 from isles.workers.trainer.data.formats.readers import reading, table_batches
 from isles.workers.trainer.data.formats.table import format_of
-from isles.workers.trainer.data.notes import Notes, RecordError
+from isles.workers.trainer.data.notes import Notes, RecordError, UnwantedError
 from isles.workers.trainer.data.records.column_content import ColumnContent, text_columns
 from isles.workers.trainer.data.records.fields import HARMLESS, Report
 from isles.workers.trainer.data.records.labels import (
@@ -31,10 +31,12 @@ from isles.workers.trainer.data.records.labels import (
 )
 from isles.workers.trainer.data.records.layouts import QUESTIONS
 from isles.workers.trainer.data.records.nested import NestedColumns, declared_names
+from isles.workers.trainer.data.records.pairs import ordered_pair
 from isles.workers.trainer.data.records.text_column import NUMBER
 from isles.workers.trainer.data.records.values import as_text, column_key, is_empty
 from isles.workers.trainer.data.row_keys import prefix_keys, row_key
 from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.split_column import MarkedFiles, MarkedRows
 from isles.workers.trainer.data.storage.progress import ReadProgress
 from isles.workers.trainer.data.storage.store import Keyed
 from isles.workers.trainer.data.tables import table_rows
@@ -62,8 +64,11 @@ class _Table:
         self.contents: dict[str, ColumnContent] = defaultdict(ColumnContent)
         self.wordy, self.spaced, self.self_named = set[str](), set[str](), set[str]()
         self.count = 0
+        self.names: list[str] = []
+        """The columns of the widest row, as the file spells them."""
         for row in rows:
             self.count += 1
+            self.names = list(row) if len(row) > len(self.names) else self.names
             for name, value in row.items():
                 key, text = column_key(name), "" if is_empty(value) else str(value).strip()
                 self.hashes[key].update([hash(text)] if text else [])
@@ -94,7 +99,7 @@ class _Table:
         return [key for key in texts if key in self.spaced] or texts
 
 
-def find_columns(path: Path, rows: Iterable[dict[str, Any]], settings: DataSettings) -> Columns | None:
+def find_columns(path: Path, rows: Iterable[dict[str, Any]], settings: DataSettings, notes: Notes) -> Columns | None:
     """Choose the columns by the settings, the usual names, and else their values. Return None without rows."""
     table = _Table(rows)
     if not table.count:
@@ -116,6 +121,8 @@ def find_columns(path: Path, rows: Iterable[dict[str, Any]], settings: DataSetti
         texts = [name for name in ("text", "text_pair") if name in names]
     else:
         texts = table.guess_texts(labels[0], settings.data_rules)
+        if len(texts) == 2 and settings.data_rules.orders_pairs_by_meaning:
+            texts = ordered_pair(path, texts, labels[0], table.names, notes)
     if len(texts) not in (1, 2) or labels[0] in texts or not set(texts) <= set(names):
         raise UsageError(f"{failure}, and it is not clear which hold the text. {CHOOSE}")
     return Columns(tuple(texts), labels[0])
@@ -134,7 +141,10 @@ def label_of(stored: bytes) -> str:
 class LabelledTextBuilder:
     """Converts files to stored examples. Without a tokenizer, the tokens are UTF-8 bytes."""
 
-    def __init__(self, settings: DataSettings, tokenizer: Any, context: int, vocab_size: int, notes: Notes) -> None:
+    def __init__(
+        self, settings: DataSettings, tokenizer: Any, context: int, vocab_size: int, marked: MarkedFiles, notes: Notes
+    ) -> None:
+        self._marked = marked
         self._settings = settings
         self._tokenizer = tokenizer
         self._context = context
@@ -153,8 +163,9 @@ class LabelledTextBuilder:
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
         """Yield the examples of one split. The training split must come first."""
         self._training_files = self._training_files or files
+        marked = self._marked.of_split(is_training=files is self._training_files)
         for path in files:
-            rows = self._rows(path, progress)
+            rows = self._rows(path, progress, marked.get(path))
             while group := list(islice(rows, ENCODED_TOGETHER)):
                 places, texts, labels = zip(*group, strict=True)
                 for inputs, parts, label in zip(self._encode(places, texts), texts, labels, strict=True):
@@ -189,17 +200,17 @@ class LabelledTextBuilder:
             "previews": self._previews,
         }
 
-    def _choose_columns(self, path: Path) -> Columns | None:
+    def _choose_columns(self, path: Path, marked: MarkedRows | None) -> Columns | None:
         """Keep the columns of the earlier files if this one has them."""
 
         def probe() -> Iterator[dict[str, Any]]:
-            rows = islice(table_rows(path, self._settings, Notes()), PROBED_ROWS)
+            rows = islice(table_rows(path, self._settings, Notes(), rows=marked), PROBED_ROWS)
             return (self._nested.flatten(record) for _, record in rows)
 
         earlier = self._columns
         if earlier and any({*earlier.texts, earlier.label} <= set(map(column_key, row)) for row in probe()):
             return earlier
-        columns = find_columns(path, probe(), self._settings)
+        columns = find_columns(path, probe(), self._settings, self._notes)
         if earlier and columns and len(columns.texts) != len(earlier.texts):
             raise UsageError(f"{path} and an earlier file mix single texts and pairs. {CHOOSE}")
         self._columns = earlier or columns
@@ -210,9 +221,9 @@ class LabelledTextBuilder:
         """Takes a further pass over the files, which only data with a placeholder needs."""
         labels = set()
         for path in self._training_files:
-            if columns := self._choose_columns(path):
+            if columns := self._choose_columns(path, marked := self._marked.train.get(path)):
                 names = _declared_classes(path, columns.label)
-                for _, record in table_rows(path, self._settings, Notes()):
+                for _, record in table_rows(path, self._settings, Notes(), rows=marked):
                     with suppress(RecordError):
                         label = label_text(self._row(record).get(columns.label), self._settings.data_version)
                         labels.add(names.get(label, "") if names else label)
@@ -227,11 +238,13 @@ class LabelledTextBuilder:
             return False
         return placeholder_meaning(label, self._training_labels) == "no label"
 
-    def _rows(self, path: Path, progress: ReadProgress) -> Iterator[tuple[str, list[str], str]]:
-        columns = self._choose_columns(path)
+    def _rows(
+        self, path: Path, progress: ReadProgress, marked: MarkedRows | None
+    ) -> Iterator[tuple[str, list[str], str]]:
+        columns = self._choose_columns(path, marked)
         names = _declared_classes(path, columns.label) if columns else {}
         self._declared.update(dict.fromkeys(names.values()))
-        for place, record in table_rows(path, self._settings, self._notes, progress):
+        for place, record in table_rows(path, self._settings, self._notes, progress, marked):
             assert columns is not None
             row = self._row(record)
             value = row.pop(columns.label, None)
@@ -244,16 +257,19 @@ class LabelledTextBuilder:
                 label = label_text(value, self._settings.data_version)
                 label = names.get(label, "") if names else label
                 if not label or not all(texts):
-                    raise RecordError("no text" if label else "no label")
+                    raise UnwantedError("no text" if label else "no label")
                 "".join([*texts, label]).encode()
             except (RecordError, UnicodeEncodeError) as error:
-                self._notes.skip("row", str(error) if isinstance(error, RecordError) else "invalid Unicode", place)
+                self._notes.reject(
+                    "row", error if isinstance(error, RecordError) else RecordError("invalid Unicode"), place
+                )
                 continue
             if self._means_no_label(label):
                 self._notes.skip("row", f'{shown(label)} means "no label"', place, "If it is a class, rename it.")
                 continue
             Report(self._notes, place).ignored("column", row, CHOOSE)
             self._count += 1
+            self._notes.rows.num_kept += 1
             self._found.add(label)
             if len(self._previews) < PREVIEW_RECORDS:
                 parts = [{"text": "\n".join([*texts, ""]), "trained": False}, {"text": label, "trained": True}]
@@ -270,7 +286,7 @@ class LabelledTextBuilder:
             inputs = {name: values[index] for name, values in encoded.items()}
             self._checks.note_lost_text(" ".join(side[index] for side in sides), inputs["input_ids"], place)
             length = len(inputs["input_ids"])
-            self._notes.lengths[length if length > self._context else 0] += 1
+            self._notes.rows.lengths[length if length > self._context else 0] += 1
             if length > self._context:
                 reason = f"longer than {self._context} tokens"
                 self._notes.add("Truncated", "row", reason, place, "Raise --context if the model allows it.")

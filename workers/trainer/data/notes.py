@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from isles.proto.errors import shown
 from isles.proto.runtime.quantities import counted as counted  # noqa: PLC0414
+from isles.workers.trainer.data.row_counts import RowCounts
 
 PLACES_MAX: Final = 10
 """Files or rows named in one warning. The rest are counted, so that memory and output stay bounded."""
@@ -25,17 +26,31 @@ class RecordError(Exception):
     """A record cannot be trained on. It is skipped and reported, with this message as the reason."""
 
 
+class UnwantedError(RecordError):
+    """A record is empty, unlabelled, or not meant for training, so skipping it loses nothing."""
+
+
 class Notes:
     """Warnings grouped by cause, each with a count and its first places."""
 
     def __init__(self) -> None:
         self.totals: Counter[str] = Counter()
-        self.lengths: Counter[int] = Counter()
-        """The `counts` of `RowLengths`."""
+        self.splits = {"train": RowCounts()}
+        self.split = "train"
+        """The split that is being read."""
         self._counts: Counter[tuple[str, str, str]] = Counter()
         self._places: dict[tuple[str, str, str], list[str]] = {}
         self._remedies: dict[tuple[str, str, str], str] = {}
         self._ignored: dict[tuple[str, str], dict[str, str]] = {}
+
+    @property
+    def rows(self) -> RowCounts:
+        """The counts of the split that is being read."""
+        return self.splits.setdefault(self.split, RowCounts())
+
+    @rows.setter
+    def rows(self, counts: RowCounts) -> None:
+        self.splits[self.split] = counts
 
     def add(self, verb: str, noun: str, reason: str, place: object, remedy: str = "") -> None:
         """Count one item of a warning such as "Skipped 2 rows (no text): a.csv, line 3; a.csv, line 9"."""
@@ -49,6 +64,12 @@ class Notes:
     def skip(self, noun: str, reason: str, place: object, remedy: str = "") -> None:
         """Count a skipped file, row, split or image."""
         self.add("Skipped", noun, reason, place, remedy)
+
+    def reject(self, noun: str, error: RecordError, place: object) -> None:
+        """Count a skipped record, which is lost unless it is unwanted."""
+        self.skip(noun, str(error), place)
+        if not isinstance(error, UnwantedError):
+            self.rows.lose(str(error), str(place))
 
     def ignore(self, noun: str, name: str, place: object, remedy: str) -> None:
         """Name a field in a warning such as "Ignored the columns 'a', 'b' (first at a.csv, line 2)"."""
@@ -68,7 +89,8 @@ class Notes:
         return {
             "added": [[key, count, self._places[key], self._remedies[key]] for key, count in self._counts.items()],
             "ignored": list(self._ignored.items()),
-            "lengths": list(self.lengths.items()),
+            "splits": {name: counts.state() for name, counts in self.splits.items()},
+            "split": self.split,
         }
 
     def restore(self, state: dict[str, Any]) -> None:
@@ -78,7 +100,8 @@ class Notes:
             self.totals[f"{verb} {noun}"] += count
             self._counts[key], self._places[key], self._remedies[key] = count, places, remedy
         self._ignored = {(noun, remedy): names for (noun, remedy), names in state["ignored"]}
-        self.lengths.update(dict(state["lengths"]))
+        self.splits = {name: RowCounts.restored(counts) for name, counts in state["splits"].items()}
+        self.split = state["split"]
 
     def sentences(self) -> tuple[str, ...]:
         """Return the warnings in order of first occurrence, followed by those about ignored fields."""
@@ -113,6 +136,9 @@ class DeferredNotes(Notes):
 
     def add(self, verb: str, noun: str, reason: str, place: object, remedy: str = "") -> None:
         self._calls.append((self._target.add, (verb, noun, reason, place, remedy)))
+
+    def reject(self, noun: str, error: RecordError, place: object) -> None:
+        self._calls.append((self._target.reject, (noun, error.with_traceback(None), place)))
 
     def ignore(self, noun: str, name: str, place: object, remedy: str) -> None:
         self._calls.append((self._target.ignore, (noun, name, place, remedy)))

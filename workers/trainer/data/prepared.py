@@ -36,6 +36,8 @@ class RowLengths(NamedTuple):
     source: str
     counts: Sequence[tuple[int, int]]
     """Each length in tokens before any cut, with its number of rows. Rows that fit the context have the length 0."""
+    is_validation: bool = False
+    """Whether these are only its supplied validation rows."""
 
     def count_above(self, tokens: int) -> int:
         return sum(count for length, count in self.counts if length > tokens)
@@ -71,7 +73,7 @@ class PreparedData:
         used_labels: The labels that have examples, in either split. A table may declare others.
         system_prompt: The system prompt that all training examples have, from the data or the chat template. Empty if
             they have none, or several.
-        row_lengths: Those of each source.
+        row_lengths: Those of each source, or of each of its splits.
         context: The tokens at which rows were cut, if `load_fitted` loaded them.
     """
 

@@ -12,7 +12,7 @@ import numpy as np
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.encoder import PIECE_CHARS, Ids
 from isles.workers.trainer.data.lookahead import Step
-from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.notes import RecordError, UnwantedError
 from isles.workers.trainer.data.records.content import Chat, Completion, Content
 from isles.workers.trainer.data.text import TOKEN_CHARS_MAX, TextBuilder
 
@@ -70,9 +70,9 @@ class Seq2SeqBuilder(TextBuilder):
 
     def _example(self, content: Completion, place: str, _: object) -> list[Ids]:
         if not content.prompt.strip():
-            raise RecordError("empty prompt")
+            raise UnwantedError("empty prompt")
         if not content.completion.strip():
-            raise RecordError("empty completion")
+            raise UnwantedError("empty completion")
         prompt, prompt_length = self._tokens("text", content.prompt, place)
         completion, completion_length = self._tokens("text_target", content.completion, place)
         end = self._tokenizer.eos_token_id
@@ -83,7 +83,7 @@ class Seq2SeqBuilder(TextBuilder):
 
         ids = np.array([*prompt, *completion], np.int64)
         self._checks.check_range(ids, place)
-        self._notes.lengths[max(prompt_length, completion_length)] += 1
+        self._notes.rows.lengths[max(prompt_length, completion_length)] += 1
         if prompt_length or completion_length:
             reason = f"prompt or completion longer than {self._context:,} tokens; raise --context"
             self._notes.add("Truncated", "row", reason, place)

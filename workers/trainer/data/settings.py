@@ -131,6 +131,13 @@ class DataSettings(BaseModel):
         default="",
         description="column that holds the class of an image or text, or marks answers as good or bad; or none" + _EACH,
     )
+    split_column: Annotated[Lines, Trait.PER_SOURCE] = Field(
+        default="",
+        description="column that marks rows as train, validation or test, if it is not found; or none" + _EACH,
+    )
+    allow_skipped_rows: Annotated[bool, Trait.ON_CARD_IF_SET] = Field(
+        default=False, description="go on even if over 1 % of a source's rows cannot be used"
+    )
     token_dtype: Annotated[Lines, _choice_lines(TOKEN_TYPES), _choice_check(TOKEN_TYPES), Trait.PER_SOURCE] = Field(
         default="uint16", description="integer type of token files that have no header" + _EACH
     )
@@ -149,6 +156,10 @@ class DataSettings(BaseModel):
     @property
     def data_rules(self) -> DataRules:
         return DataRules(self.data_version)
+
+    @property
+    def limits_skipped_rows(self) -> bool:
+        return self.data_rules.limits_skipped_rows and not self.allow_skipped_rows
 
     def encoding_of(self, path: PurePath) -> tuple[str, bool]:
         """Return a file's codec, and whether a pattern of `encoding` names the file. The last such pattern counts."""

@@ -83,7 +83,7 @@ def _fitting(source: DataSettings, offer: Flags, columns: set[str]) -> tuple[Fla
             free -= set(usual)  # one of them takes its place
 
     def is_present(name: str, value: str) -> bool:
-        known = free | {NO_LABELS} if name == "label_column" else free
+        known = free | {NO_LABELS} if name in ("label_column", "split_column") else free
         return column_key(value) in known or known.issuperset(map(column_key, value.split(",")))
 
     flags = {name: value for name, value in offer.items() if not name.endswith("_column") or is_present(name, value)}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import glob
 import json
 import os
-import re
 import sys
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping, Sequence
@@ -21,16 +20,15 @@ from isles.workers.trainer.data.formats.table import OTHER, format_of, names_of
 from isles.workers.trainer.data.hub import HUB_NAME, HubDataset, card_splits
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.settings import DataSettings, is_url, joined_pins, split_sources
-from isles.workers.trainer.data.versions import DataRules
-
-SPLIT_WORDS: Final = {
-    "train": {"train", "training"},
-    "validation": {"validation", "valid", "val", "dev", "eval"},
-    "test": {"test", "testing"},
-}
+from isles.workers.trainer.data.split_column import MarkedFiles
+from isles.workers.trainer.data.split_names import SPLIT_WORDS, split_word, splits_of, whole_split
+from isles.workers.trainer.data.versions import DATA_VERSION, DataRules
 
 LARGE_BYTES: Final = 20 * 10**9
 """Size of a source from which streaming is suggested. Preparing it takes hours of CPU time and as much disk again."""
+
+PLAIN_NAMES_VERSION: Final = 11
+"""The last data version that knows only plain split words, which is enough for source code."""
 
 File = TypeVar("File", str, Path)
 
@@ -48,6 +46,7 @@ class Sources:
     pinned: dict[str, str] = field(default_factory=dict)
     excluded: list[Path] = field(default_factory=list)
     """In a mixture: the validation files of all sources."""
+    marked: MarkedFiles = field(default_factory=MarkedFiles)
 
 
 @dataclass(frozen=True)
@@ -59,7 +58,11 @@ class _Kind:
 
     @property
     def has_label_tables(self) -> bool:
-        return self.images and DataRules(self.version).reads_label_tables
+        return self.images and self.rules.reads_label_tables
+
+    @property
+    def rules(self) -> DataRules:
+        return DataRules(self.version)
 
 
 def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sources:
@@ -83,14 +86,16 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
         if (splits := _splits_if_local(name, flag, notes, kind)) is None:
             hub = HubDataset(name, values[f"{setting}_revision"])
             sources.pinned |= {setting: hub.name, f"{setting}_revision": hub.commit}
-            names = choose_splits(hub.splits(), setting, settings, notes)
+            names = choose_splits(hub_splits(hub, kind.version), setting, settings, notes)
             _suggest_streaming(hub.name, 0 if images else hub.missing_bytes(names[0]), "download and tokenise")
             train, validation = map(hub.download, names)
         else:
             train, validation = choose_splits(splits, setting, settings, notes)
         if kind.has_label_tables:
             source = Path(os.path.expanduser(name))  # one split of a dataset may have its table one level up
-            tables |= label_tables(source.parent if _is_split_folder(source) else source, train + validation)
+            tables |= label_tables(
+                source.parent if is_split_folder(source, kind.version) else source, train + validation
+            )
             train, validation = ([path for path in files if path not in tables] for files in (train, validation))
         if not train and not validation:
             readable = f"{names_of('text', 'records', 'tokens')} files"
@@ -166,6 +171,20 @@ def text_splits_by_name(names: list[str], notes: Notes, version: int) -> dict[st
     return {split: [paths[path] for path in files] for split, files in splits.items()}
 
 
+def hub_splits(hub: HubDataset, version: int) -> dict[str, list[str]]:
+    """Return the files of each split. The datasets library takes `TestSet.csv` for training data."""
+    splits = hub.splits()
+    if list(splits) != ["train"] or not DataRules(version).finds_joined_split_names:
+        return splits
+    paths = list(map(Path, splits["train"]))
+    is_declared = len(_splits_by_name(Path(), paths, _Kind(images=False, version=PLAIN_NAMES_VERSION))) > 1
+    has_images = any(format_of(path).holds == "image" for path in paths)
+    if is_declared or has_images:  # the library knows plain split words, so a card has joined these splits
+        return splits
+    found = _splits_by_name(Path(), paths, _Kind(images=False, version=version))
+    return {split: [path.as_posix() for path in files] for split, files in found.items()}
+
+
 def _is_hidden(name: str) -> bool:
     return name.startswith(".") or name in ("__MACOSX", "__pycache__")
 
@@ -192,16 +211,17 @@ def choose_splits(
     splits: dict[str, list[File]], setting: str, settings: DataSettings, notes: Notes
 ) -> tuple[list[File], list[File]]:
     """Return the training and validation files that one source contributes."""
+    kinds = splits_of({split: [split] for split in splits}, settings.data_rules)
 
     def named(kind: str) -> list[str]:
-        return [kind] if kind in splits else [split for split in splits if _split_word(split) == kind][:1]
+        return [kind] if kind in splits else [split for split in splits if kinds[split] == kind][:1]
 
     if setting == "eval_data":
         train, validation = [], named("validation") or named("test") or list(splits)
     elif len(splits) <= 1:
         train, validation = list(splits), []
     else:
-        train = named("train") or [split for split in splits if _split_word(split) is None]
+        train = named("train") or [split for split in splits if kinds[split] is None]
         validation = [] if settings.eval_data else named("validation")
         if not train:
             raise UsageError(f"{settings.data} has no train split, only {', '.join(splits)}. Pass one split's files.")
@@ -210,12 +230,6 @@ def choose_splits(
             for file in files:
                 notes.skip("file", f"--{setting.replace('_', '-')} does not use the {split} split", file)
     return [file for split in train for file in splits[split]], [file for split in validation for file in splits[split]]
-
-
-def _split_word(name: str) -> str | None:
-    """Return the split of the last split word in a name: `train_data_val.csv` is validation data."""
-    words = reversed(re.split(r"[\W\d_]+", name.lower()))
-    return next((split for word in words for split, known in SPLIT_WORDS.items() if word in known), None)
 
 
 def _local_splits(name: str, flag: str, notes: Notes, kind: _Kind) -> dict[str, list[Path]] | None:
@@ -293,36 +307,48 @@ def _usable(files: list[Path], notes: Notes, kind: _Kind) -> list[Path]:
         files = [path for path in files if path.name not in TABLE_NAMES]
     if kind.images:
         return usable_images(files, notes, kind.version)
-    return usable_text(files, notes, kind.version, {path for path in files if _split_word(path.name)})
+    named = splits_of({path: [path.name] for path in files}, kind.rules)
+    return usable_text(files, notes, kind.version, {path for path in files if named[path]})
 
 
-def _is_split_folder(path: Path) -> bool:
-    return any(path.name.lower() in words for words in SPLIT_WORDS.values()) and path.is_dir()
+def is_split_folder(path: Path, version: int = DATA_VERSION) -> bool:
+    """Return whether a path is a folder whose whole name is that of a split."""
+    return bool(_exact_split(path.name, DataRules(version))) and path.is_dir()
 
 
-def _split_folders(root: Path, files: list[Path]) -> set[Path]:
+def _exact_split(name: str, rules: DataRules) -> str | None:
+    if any(name.lower() in words for words in SPLIT_WORDS.values()):
+        return split_word(name)
+    return whole_split(name) if rules.finds_joined_split_names and not split_word(name) else None
+
+
+def _split_folders(root: Path, files: list[Path], rules: DataRules) -> set[Path]:
     """Return the folders of images whose name is a split and not a class, because a table gives their labels."""
     tables = label_tables(root, files)
-    folders = {path.parent for path in files if tables and _split_word(path.parent.name) and tables_above(path, tables)}
-    has_several = len({_split_word(folder.name) for folder in folders}) > 1
+    covered = {path.parent for path in files if tables and tables_above(path, tables)}
+    splits = splits_of({folder: [folder.name] for folder in covered}, rules)
+    has_several = len(set(filter(None, splits.values()))) > 1
+    folders = filter(splits.__getitem__, covered)
     return {folder for folder in folders if has_several or any((folder / name).is_file() for name in TABLE_NAMES)}
 
 
 def _splits_by_name(root: Path, files: list[Path], kind: _Kind) -> dict[str, list[Path]]:
     """Group files by the split words in their paths."""
-    names = {}
-    split_folders = _split_folders(root, files) if kind.has_label_tables else set()
+    is_code = 2 * sum(format_of(path, kind.version) is OTHER for path in files) > len(files)  # with `ParserTest.java`
+    names, rules = {}, DataRules(min(kind.version, PLAIN_NAMES_VERSION)) if is_code else kind.rules
+    split_folders = _split_folders(root, files, rules) if kind.has_label_tables else set()
     for path in files:
         parts = path.relative_to(root).parts
         if kind.images and format_of(path).holds == "image":
             parts = parts[: -1 if path.parent in split_folders else -2]  # "train" is also a class of vehicles
         names[path] = parts
-    found = {path: next(filter(None, map(_split_word, parts)), None) for path, parts in names.items()}
+    found = splits_of(names, rules)
     counts = Counter(found.values())
     # A document called "dev-notes.txt" is not a split, unless most names follow the same convention.
-    exact = {parts[0].partition(".")[0].lower() for parts in names.values() if parts}
+    stems = {parts[0].partition(".")[0] for parts in names.values() if parts}
+    exact = {_exact_split(stem, rules) for stem in stems if stem.lower() != "training"}  # which is also a topic
     is_convention = counts["train"] > 0 and ("train" in exact or 2 * counts[None] <= len(files))
-    has_split_name = bool(exact & (SPLIT_WORDS["validation"] | SPLIT_WORDS["test"]))
+    has_split_name = bool(exact & {"validation", "test"})
     has_records = any(found[path] and format_of(path, kind.version).holds not in ("text", "image") for path in files)
     if not is_convention and not (counts[None] and (has_split_name or has_records)):
         return {"train": files}

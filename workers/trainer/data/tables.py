@@ -15,6 +15,7 @@ from isles.workers.trainer.data.notes import Notes, RecordError
 from isles.workers.trainer.data.records.layouts import Document, Layouts
 from isles.workers.trainer.data.records.values import column_key
 from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.split_column import MarkedFiles, MarkedRows
 from isles.workers.trainer.data.storage.progress import ReadProgress
 
 RECORD_LISTS: Final = ("data", "examples", "records", "rows", "train")
@@ -44,11 +45,15 @@ class AnyColumns(Layouts):
 
 
 def table_rows(
-    path: Path, settings: DataSettings, notes: Notes, progress: ReadProgress | None = None
+    path: Path,
+    settings: DataSettings,
+    notes: Notes,
+    progress: ReadProgress | None = None,
+    rows: MarkedRows | None = None,
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the place and the fields of each record of a file. A text file is one record with the field `text`."""
     with reading(path), progress.open(path) if progress else path.open("rb") as file:
-        for place, record in read_records(path, file, AnyColumns(settings), notes):
+        for place, record in read_records(path, file, AnyColumns(settings), notes, rows):
             if progress:
                 progress.update(file)
             if isinstance(record, Document):
@@ -62,18 +67,22 @@ def table_rows(
 class RecordBuilder:
     """Stores each record as it was read. Values that are not JSON or bytes, such as dates, become strings."""
 
-    def __init__(self, settings: DataSettings, notes: Notes) -> None:
+    def __init__(self, settings: DataSettings, marked: MarkedFiles, notes: Notes) -> None:
         self._settings = settings
+        self._marked = marked
         self._notes = notes
         self._count = 0
 
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
+        marked = self._marked.of_split(is_training=self._notes.split == "train")
         for path in files:
-            for place, record in table_rows(path, self._settings, self._notes, progress):
+            rows = marked[path]._replace(keeps_column=True) if path in marked else None  # the task may read it
+            for place, record in table_rows(path, self._settings, self._notes, progress, rows):
                 if errors := [value for value in record.values() if isinstance(value, RecordError)]:
-                    self._notes.skip("row", str(errors[0]), place)
+                    self._notes.reject("row", errors[0], place)
                     continue
                 self._count += 1
+                self._notes.rows.num_kept += 1
                 yield msgpack.packb({name.strip(): value for name, value in record.items()}, default=str)
 
     def describe(self) -> dict[str, Any]:

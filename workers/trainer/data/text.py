@@ -25,13 +25,14 @@ from isles.workers.trainer.data.encoder import PIECE_CHARS, Encoded, Encoder, Id
 from isles.workers.trainer.data.formats.readers import reading
 from isles.workers.trainer.data.formats.table import read_records
 from isles.workers.trainer.data.lookahead import Position, Step, encode_ahead
-from isles.workers.trainer.data.notes import TALLIED, DeferredNotes, Notes, RecordError
+from isles.workers.trainer.data.notes import TALLIED, DeferredNotes, Notes, RecordError, UnwantedError
 from isles.workers.trainer.data.passages import Passages
 from isles.workers.trainer.data.prepared import shared_prompt
 from isles.workers.trainer.data.records.content import Details, Tokens, content_key, content_prefixes
 from isles.workers.trainer.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
 from isles.workers.trainer.data.row_keys import row_key
 from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.split_column import MarkedFiles
 from isles.workers.trainer.data.storage.progress import ReadProgress
 from isles.workers.trainer.data.storage.store import Continuation, Keyed
 from isles.workers.trainer.data.token_checks import TokenChecks
@@ -66,7 +67,8 @@ class TextBuilder:
     """Converts files to stored examples, and keeps counts and previews.
 
     The arguments are those of `load_text`, and `template`: the text of the `--chat-template` file, if there is one.
-    `settings` are those of one source, and `file_settings` replace them for some files.
+    `settings` are those of one source, and `file_settings` replace them for some files. Of the `marked` files, a
+    split takes only its own rows.
 
     Records are read, converted and rendered ahead into steps (the `_plan` methods), whose texts are tokenised in
     batches. The steps then run in order, and only they may count, pack, preview or use `_notes`.
@@ -82,7 +84,9 @@ class TextBuilder:
         truncate: bool,
         notes: Notes,
         file_settings: Mapping[Path, DataSettings] | None = None,
+        marked: MarkedFiles | None = None,
     ) -> None:
+        self._marked = marked or MarkedFiles()
         self._early_notes = DeferredNotes(notes)
         self._layouts_for = cache(partial(Layouts, notes=self._early_notes))
         self._settings, self._file_settings = settings, file_settings or {}
@@ -159,6 +163,19 @@ class TextBuilder:
             for step, known in ready:
                 yield from self._run(step, known)
         yield from self._last_windows()
+
+    def keys(self, records: Sequence[tuple[str, Any]], settings: DataSettings | None = None) -> list[int]:
+        """Return for each (place, record) pair a key that its copies share; 0 for a token file or an unusable row."""
+        layouts, keys = Layouts(settings or self._settings), [0] * len(records)
+        layouts.start_file(lambda: (record for _, record in records), is_block=True)
+        for index, (place, record) in enumerate(records):
+            with suppress(RecordError, UsageError):
+                _, content = layouts.convert(record, place)
+                if isinstance(content, Document):
+                    keys[index] = row_key(*content.blocks)
+                elif not isinstance(record, Tokens):
+                    keys[index] = content_key(content)
+        return keys
 
     @contextmanager
     def excluding(self) -> Iterator[None]:
@@ -256,10 +273,12 @@ class TextBuilder:
     def _plan_files(self, files: list[Path], progress: ReadProgress, start: Position) -> Generator[Step, None, None]:
         """Yield the steps after `start`. Earlier records of its file are read again, but not tokenised."""
         progress.skip(files[: start.files])
+        marked = self._marked.of_split(is_training=self._is_training_split and not self._collects_keys)
         for index, path in enumerate(files[start.files :], start.files):
             self._layouts = self._layouts_for(self._file_settings.get(path, self._settings))
             with reading(path), progress.open(path) as file:
-                for number, (place, record) in enumerate(read_records(path, file, self._layouts, self._early_notes)):
+                records = read_records(path, file, self._layouts, self._early_notes, marked.get(path))
+                for number, (place, record) in enumerate(records):
                     if (index, number) < start[:2]:
                         self._early_notes.take()
                         progress.update(file)
@@ -279,7 +298,7 @@ class TextBuilder:
             has_key = self._has_keys and not isinstance(record, Tokens)  # a token file has no rows
             key = content_key(content) if has_key and not isinstance(content, Document) else 0
             if self._is_excluded(key):
-                raise RecordError(ALSO_VALIDATED)
+                raise UnwantedError(ALSO_VALIDATED)
             is_grouped = key and self._rules.keeps_groups_together and not self._settings.streaming
             prefixes = content_prefixes(content, joins_greeting=self._rules.divides_tasks) if is_grouped else []
             for step in self._plan_content(layout, content, noun, place):
@@ -287,7 +306,7 @@ class TextBuilder:
                 step.prefixes = prefixes
                 yield step
         except RecordError as error:
-            self._early_notes.skip(noun, str(error), place)
+            self._early_notes.reject(noun, error, place)
             yield Step(lambda _: (), notes=self._early_notes.take())
         except UnicodeEncodeError as error:
             raise _not_unicode(error, place) from error
@@ -309,7 +328,7 @@ class TextBuilder:
             is_blank = is_blank and not block.strip()
             yield block
         if cuts and is_blank:
-            raise RecordError(ALSO_VALIDATED)
+            raise UnwantedError(ALSO_VALIDATED)
         for cut in cuts:
             self._early_notes.skip("passage", ALSO_VALIDATED, cut)
 
@@ -323,7 +342,7 @@ class TextBuilder:
                 if not self._is_excluded(key):
                     yield Step(partial(self._pack_text, text, not index, place), text, size=len(text), key=key)
                 elif is_last and not index:
-                    raise RecordError(ALSO_VALIDATED)
+                    raise UnwantedError(ALSO_VALIDATED)
                 else:
                     self._early_notes.skip("passage", ALSO_VALIDATED, place)
         elif isinstance(content, Chat):
@@ -344,7 +363,7 @@ class TextBuilder:
 
     def _plan_completion(self, content: Completion, layout: str, place: str) -> Step:
         if not content.completion.strip():
-            raise RecordError("empty completion")
+            raise UnwantedError("empty completion")
         text = content.prompt + self._encoder.with_eos(content.completion)
         example = Example(text, [(len(content.prompt), len(text))], [self._encoder.eos])
         if self._tokenizer is not None and not self._tokenizer.eos_token:
@@ -413,7 +432,7 @@ class TextBuilder:
         try:
             first, *others = map(self._stored, make(known))
         except RecordError as error:
-            self._notes.skip("row", str(error), place)
+            self._notes.reject("row", error, place)
             return []
         self._is_all_packed = False
         self._count(layout, place, details.system_prompt)
@@ -444,6 +463,7 @@ class TextBuilder:
         if self._is_training_split and len(self._system_prompts) < 2:
             self._system_prompts.add(system_prompt)
         self._counts[layout] += 1
+        self._notes.rows.num_kept += 1
         self._source_layouts.setdefault(self._source_name, layout)
         self._first_places.setdefault(layout, place)
 
@@ -471,10 +491,11 @@ class TextBuilder:
                 break
             kept.append((ids[: self._limit], mask[: self._limit]))
         is_cut = length > self._limit
-        self._notes.lengths[length if is_cut else 0] += 1
+        self._notes.rows.lengths[length if is_cut else 0] += 1
         if not kept:
-            remedy = f" in the first {self._context:,}; raise --context" if is_cut else ""
-            raise RecordError(f"no trained token{remedy}")
+            if is_cut:
+                raise RecordError(f"no trained token in the first {self._context:,}; raise --context")
+            raise UnwantedError("no trained token")
         if is_cut:
             self._notes.add("Truncated", "row", f"longer than {self._context:,} tokens; raise --context", place)
         for ids, mask in kept:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-DATA_VERSION: Final = 11
+DATA_VERSION: Final = 12
 """The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
 MODEL_VERSION: Final = 3
 """The same for a change to the model's class, adapters or arithmetic."""
@@ -92,6 +92,22 @@ class DataRules:
     """Rows and documents of supplied validation data are left out of training."""
     fits_context = _Since(11)
     """Without `--context`, the context grows until the rows fit."""
+    finds_joined_split_names = _Since(12)
+    """Names such as `TestSet` and `holdout` mark splits, as do those of a workbook's sheets."""
+    reads_split_columns = _Since(12)
+    """A column with values such as `train` and `test` marks the split of each row."""
+    limits_skipped_rows = _Since(12)
+    """A source is refused if many of its rows cannot be used."""
+    excludes_sampled_rows = _Since(12)
+    """A stream does not train on copies of the rows that it holds out."""
+    checks_whole_encoding = _Since(12)
+    """A file that is UTF-8 throughout is not read in the encoding of the others."""
+    orders_pairs_by_meaning = _Since(12)
+    """The columns of a pair of texts are ordered by their names, and not by their position."""
+    fits_context_by_split = _Since(12)
+    """The context fits the supplied validation rows, however many training rows there are."""
+    keeps_multi_label_heads = _Since(12)
+    """The kept head of a multi-label classifier still scores each label on its own."""
 
 
 @dataclass(frozen=True)

@@ -275,6 +275,15 @@ def healthy(status):
     return status.changed(unix=1000.0, leases=status.leases[:1], learners=status.learners[:1])
 
 
+def test_a_stream_that_loses_rows_raises_an_alert(healthy):
+    name = healthy.learners[0].learner
+    activity = LearnerActivity(learner=name, presence="active", report=LearnerReport(metrics={"data_skipped": 0.25}))
+    findings = view_of(healthy.changed(telemetry=Telemetry(learners=[activity]))).health.findings
+    [finding] = [one for one in findings if one.name == "data.skipped"]
+    assert finding.level == "warning"
+    assert f"25.0 % of the rows that worker {name} read" in finding.text
+
+
 def with_alert(status, name):
     alert = Alert("S3 says ExpiredToken.", "Renew the key.").info(name, "", 990.0)
     store = StoreInfo(stored_bytes=1, disk_free_bytes=9, num_standbys=1, num_deletions_waiting=88)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import codecs
 import glob
 import io
+import re
 import shlex
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, Final, TextIO
 
 from isles.proto.errors import UsageError
 from isles.proto.runtime.advice import advised
 from isles.workers.trainer.data.settings import UTF_8, DataSettings
+
+CHECKED_BYTES: Final = 1 << 16
 
 
 def checked_encoding(path: Path, head: bytes, settings: DataSettings) -> str:
@@ -21,11 +24,39 @@ def checked_encoding(path: Path, head: bytes, settings: DataSettings) -> str:
     if not actual and encoding != UTF_8 and not is_named and _is_misread_utf_8(head, encoding):
         actual = UTF_8
     if actual and actual != encoding:
-        raise UsageError(
-            f"{path}, line 1: the file is {actual.upper()}, not {encoding.upper()}. Pass --encoding {actual}, or "
-            f"{_for_file(path, actual)} for this file alone."
-        )
+        raise _other_encoding(path, 1, actual, encoding)
     return encoding
+
+
+def needs_whole_check(path: Path, settings: DataSettings) -> bool:
+    """Return whether a file takes an encoding that may have been meant for others."""
+    encoding, is_named = settings.encoding_of(path)
+    return encoding != UTF_8 and not is_named and settings.data_rules.checks_whole_encoding
+
+
+def refuse_utf_8(path: Path, stream: Any, settings: DataSettings) -> None:
+    """Raise UsageError if all of a stream is UTF-8, but not ASCII. Reads it up to the first byte that is neither."""
+    decoder, line, is_ascii = codecs.getincrementaldecoder(UTF_8)(), 1, True
+    try:
+        while block := stream.read(CHECKED_BYTES):
+            decoder.decode(block)
+            if b"\0" in block:  # UTF-16, or no text
+                return
+            if is_ascii:
+                is_ascii = block.isascii()
+                line += (block if is_ascii else re.split(rb"[^\0-\x7f]", block, maxsplit=1)[0]).count(b"\n")
+        decoder.decode(b"", final=True)
+    except UnicodeDecodeError:
+        return
+    if not is_ascii:
+        raise _other_encoding(path, line, UTF_8, settings.encoding_of(path)[0])
+
+
+def _other_encoding(path: Path, line: int, actual: str, given: str) -> UsageError:
+    return UsageError(
+        f"{path}, line {line}: the file is {actual.upper()}, not {given.upper()}. Pass --encoding {actual}, or "
+        f"{_for_file(path, actual)} for this file alone."
+    )
 
 
 def open_text(stream: Any, encoding: str) -> TextIO:

@@ -8,20 +8,21 @@ from __future__ import annotations
 import os
 import unicodedata
 from collections import defaultdict
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
 from isles.workers.trainer.data.formats.readers import reading
 from isles.workers.trainer.data.formats.table import format_of, read_records
-from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.notes import Notes, RecordError, UnwantedError
 from isles.workers.trainer.data.records.fields import Report
 from isles.workers.trainer.data.records.labels import image_label
 from isles.workers.trainer.data.records.layouts import Layouts
 from isles.workers.trainer.data.records.nested import NestedColumns
 from isles.workers.trainer.data.records.values import column_key, is_empty
 from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.split_column import MarkedRows
 
 TABLE_NAMES: Final = ("metadata.csv", "metadata.jsonl")
 FILE_COLUMNS: Final = ("file_name", "image_file_name", "filename", "file", "path", "image")
@@ -55,9 +56,16 @@ def _key(path: Path) -> str:
 
 
 class LabelTables:
-    """The labels in the tables of one split. A name in a table is only compared with the files that were found."""
+    """The labels in the tables of one split. A name in a table is only compared with the files that were found.
 
-    def __init__(self, paths: Iterable[Path], settings: DataSettings, notes: Notes) -> None:
+    `marked` has the tables of which only some rows are in this split.
+    """
+
+    def __init__(
+        self, paths: Iterable[Path], settings: DataSettings, notes: Notes, marked: Mapping[Path, MarkedRows]
+    ) -> None:
+        self._marked = marked
+        self._other_splits: dict[str, tuple[MarkedRows, dict[str, Any], str]] = {}
         self.paths = set(paths)
         self._settings, self._notes = settings, notes
         self._labels: dict[str, set[str]] = defaultdict(set)
@@ -69,6 +77,20 @@ class LabelTables:
     def covers(self, image: Path) -> bool:
         """Return whether an image takes its class from a table and not from its folder."""
         return bool(self._usable and tables_above(image, self._usable))
+
+    def wants(self, image: Path) -> bool:
+        """Return False for an image that a table puts into another split."""
+        if (found := self._other_splits.get(_key(image))) is None:
+            return True
+        rows, record, place = found
+        return rows.wants(record, place, self._notes)
+
+    def why_no_class(self, image: Path) -> RecordError:
+        """Return the reason to skip a file that `classes` leaves out."""
+        if not self.covers(image):
+            return UnwantedError("not an image in a class folder")
+        kind = RecordError if self._labels.get(_key(image)) else UnwantedError
+        return kind(f"no single label in {' or '.join(TABLE_NAMES)}")
 
     def classes(self, files: list[Path], *, has_class_folders: bool) -> dict[Path, str]:
         """Return the class of each file that has exactly one.
@@ -102,14 +124,23 @@ class LabelTables:
                 )
                 if name and label and name != label:
                     is_usable = True
-                    self._add(path.parent / str(row.pop(name)).strip().replace("\\", "/"), row.pop(label), place)
+                    image = path.parent / str(row.pop(name)).strip().replace("\\", "/")
+                    if rows := self._marked.get(path):
+                        row.pop(rows.column, None)
+                        if rows.split_of(record) != rows.split:
+                            self._other_splits[_key(image)] = rows, record, place
+                            continue
+                    self._add(image, row.pop(label), place)
                     Report(self._notes, place).ignored("column", row, OTHER_LABELS)
         if not is_usable:
             self._unusable[path] = ", ".join(map(shown, list(columns)[:50])) or "missing"
 
     def _add(self, image: Path, value: Any, place: str) -> None:
         if not os.path.isfile(image):
-            self._notes.skip("row", "its image does not exist; file_name is relative to the table's folder", place)
+            kind = RecordError if self._notes.split == "train" else UnwantedError  # one table may label both splits
+            self._notes.reject(
+                "row", kind("its image does not exist; file_name is relative to the table's folder"), place
+            )
         if self._settings.data_rules.normalises_labels:
             value = image_label(value, self._settings.data_version)
         for label in value if isinstance(value, list) else [value]:

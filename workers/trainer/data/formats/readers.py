@@ -16,7 +16,7 @@ import tempfile
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
@@ -25,7 +25,14 @@ import zstandard
 
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.formats.detection import HEAD_BYTES, decompressed, suffix_of
-from isles.workers.trainer.data.formats.encoding import checked_encoding, invalid_byte, is_binary, open_text
+from isles.workers.trainer.data.formats.encoding import (
+    checked_encoding,
+    invalid_byte,
+    is_binary,
+    needs_whole_check,
+    open_text,
+    refuse_utf_8,
+)
 from isles.workers.trainer.data.formats.quoting import JoinedRows, fits, tsv_quoting
 from isles.workers.trainer.data.formats.tokens import token_blocks
 from isles.workers.trainer.data.formats.workbooks import workbook_records
@@ -67,7 +74,7 @@ class BinaryFileError(Exception):
 
 def read_text(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
     """Yield a file as one lazy document, unless it holds JSON records. Raises BinaryFileError if it is not text."""
-    for stream, head in _unless_empty(path, file, notes):
+    for stream, head in _unless_garbled(path, file, layouts, notes):
         if is_web_archive(head, layouts):
             notes.skip("file", WEB_ARCHIVE, path)
             return
@@ -81,13 +88,13 @@ def read_text(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Rec
 
 
 def read_json(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
-    for stream, head in _unless_empty(path, file, notes):
+    for stream, head in _unless_garbled(path, file, layouts, notes):
         with _record_text(path, stream, head, layouts) as text:
             yield from _json_records(path, text, layouts, notes)
 
 
 def read_csv(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
-    for stream, head in _unless_empty(path, file, notes):
+    for stream, head in _unless_garbled(path, file, layouts, notes):
         with _record_text(path, stream, head, layouts) as text:
             yield from _csv_records(path, text, layouts, notes)
 
@@ -118,6 +125,15 @@ def _unless_empty(path: Path, file: BinaryIO, notes: Notes) -> Iterator[tuple[An
             yield stream, head
         else:
             notes.skip("file", "empty", path)
+
+
+def _unless_garbled(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Iterator[tuple[Any, bytes]]:
+    """Do what `_unless_empty` does. Raises UsageError for UTF-8 that `--encoding` would garble."""
+    with ExitStack() as stack:  # leaving `decompressed` closes a plain file
+        if needs_whole_check(path, layouts.settings):
+            refuse_utf_8(path, stack.enter_context(decompressed(file)), layouts.settings)
+            file.seek(0)
+        yield from _unless_empty(path, file, notes)
 
 
 def _record_text(path: Path, stream: Any, head: bytes, layouts: Layouts) -> TextIO:

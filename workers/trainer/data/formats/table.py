@@ -13,6 +13,7 @@ from isles.workers.trainer.data.formats.detection import IMAGE_SUFFIXES, suffix_
 from isles.workers.trainer.data.formats.readers import Records
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.records.layouts import Layouts
+from isles.workers.trainer.data.split_column import MarkedRows
 from isles.workers.trainer.data.versions import DATA_VERSION, DataRules
 
 LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/"
@@ -119,15 +120,22 @@ def names_of(*holds: str) -> str:
     return f"{', '.join(others)} or {last}" if others else last
 
 
-def read_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
-    """Yield `(place, record)`. A text or token file is one lazy record: consume it before asking for the next."""
+def read_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes, rows: MarkedRows | None = None) -> Records:
+    """Yield `(place, record)`, of only these `rows` if they are given.
+
+    A text or token file is one lazy record: consume it before asking for the next.
+    """
+
+    def selected(file: BinaryIO, notes: Notes) -> Records:
+        records = file_records(path, file, layouts, notes)
+        return rows.select(records, notes) if rows else records
 
     def again() -> Iterator[Any]:
         with path.open("rb") as other:
-            yield from (record for _, record in file_records(path, other, layouts, Notes()))
+            yield from (record for _, record in selected(other, Notes()))
 
     layouts.start_file(again)
-    return file_records(path, file, layouts, notes)
+    return selected(file, notes)
 
 
 def file_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:

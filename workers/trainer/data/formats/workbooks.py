@@ -15,6 +15,8 @@ from isles.proto.errors import UsageError, shown
 from isles.workers.trainer.data.notes import Notes, RecordError
 from isles.workers.trainer.data.records.layouts import Layouts
 from isles.workers.trainer.data.records.values import TITLE_ROWS_MAX, header_names
+from isles.workers.trainer.data.split_column import HELD_OUT
+from isles.workers.trainer.data.split_names import splits_of
 
 UNPACKED_BYTES_MAX: Final = 256 << 20
 """Largest workbook after decompression. All of its text is held in memory, and a small file can unpack to gigabytes."""
@@ -60,8 +62,11 @@ def _records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Reco
             stack.enter_context(closing(load_workbook(file, read_only=True, data_only=data_only, keep_links=False)))
             for data_only in (True, False)
         )
-        is_read = False
-        for sheet in values.worksheets:
+        is_read, sheets = False, values.worksheets
+        if (rules := layouts.settings.data_rules).finds_joined_split_names:
+            splits = splits_of({sheet.title: [sheet.title] for sheet in sheets}, rules)
+            sheets = sorted(sheets, key=lambda sheet: splits[sheet.title] in HELD_OUT)
+        for sheet in sheets:
             name, rows = f"{path}, sheet {shown(sheet.title)}", _rows(sheet, formulas[sheet.title])
             if not (head := list(islice(rows, TITLE_ROWS_MAX))):
                 continue

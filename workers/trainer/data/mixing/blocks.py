@@ -25,6 +25,9 @@ class Block(NamedTuple):
     """The cursor that follows the last example: that of the next block, or of the next pass."""
     examples: Sequence[bytes]
     warnings: Sequence[str] = ()
+    num_kept: int = 0
+    num_lost: int = 0
+    """Its rows that could be used, and those that could not. Only the first pass counts them."""
 
 
 class BlockSource(Protocol):

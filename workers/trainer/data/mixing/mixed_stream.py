@@ -17,10 +17,11 @@ from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, ShardGroup
-from isles.proto.observability.data_metrics import source_metrics
+from isles.proto.observability.data_metrics import SKIPPED_METRIC, source_metrics
 from isles.workers.sampling.stream import DataStream
 from isles.workers.trainer.data.mixing.blocks import Block, BlockLoader, BlockSource
 from isles.workers.trainer.data.notes import counted
+from isles.workers.trainer.data.row_counts import is_large_loss
 
 TOKEN_BYTES: Final = 4
 INTERLEAVED_MAX: Final = 4
@@ -100,6 +101,9 @@ class _Feed:
     empty: set[int] = field(default_factory=set)
     """The empty shards whose pass ends at `empty_end`. Each pass deals the data to other shards."""
     empty_end: int = 0
+    num_rows: int = 0
+    num_lost: int = 0
+    """Of the rows that were read, those that could not be used."""
     num_drawn: int = 0
     tokens: int = 0
     passes: int = 1
@@ -284,6 +288,8 @@ class MixedStream(DataStream):
             for feed in (feed for feed in self._feeds if key in feed.lanes):
                 (lane := feed.lanes[key]).add(block)
                 feed.has_examples |= bool(block.examples)
+                feed.num_rows += block.num_kept + block.num_lost
+                feed.num_lost += block.num_lost
                 if not feed.has_examples and lane.is_loaded and lane.is_whole:
                     self._note_empty(feed, lane)
 
@@ -347,9 +353,10 @@ class MixedStream(DataStream):
         return examples
 
     def metrics(self) -> dict[str, float]:
-        """Return each source's share of the drawn tokens, and the pass of those that repeat."""
+        """Return each source's share of the drawn tokens, the pass of those that repeat, and any large loss of rows."""
         feeds = self._feeds
-        return source_metrics(
+        losses = [one.num_lost / one.num_rows for one in feeds if is_large_loss(one.num_lost, one.num_rows)]
+        return ({SKIPPED_METRIC: max(losses)} if losses else {}) | source_metrics(
             [one.label for one in feeds], [one.tokens for one in feeds], [one.passes for one in feeds]
         )
 

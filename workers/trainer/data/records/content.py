@@ -8,9 +8,9 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.notes import RecordError, UnwantedError
 from isles.workers.trainer.data.records.messages import Message
-from isles.workers.trainer.data.records.values import as_list
+from isles.workers.trainer.data.records.values import as_list, is_empty
 from isles.workers.trainer.data.row_keys import prefix_keys, row_key
 
 IGNORED_LABEL: Final = -100
@@ -98,6 +98,8 @@ def content_prefixes(content: Content, *, joins_greeting: bool) -> list[int]:
 
 def to_tokens(value: Any, row: dict[str, Any], mask_columns: Iterable[str]) -> Tokens:
     """Convert token IDs, and remove from `row` the labels and masks that go with them."""
+    if is_empty(value):
+        raise UnwantedError("empty input_ids")
     ids = _integers(value, "input_ids")
     has_labels = "labels" in row
     labels = _integers(row.pop("labels"), "labels") if has_labels else ids

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
 from isles.proto.runtime.advice import advised
-from isles.workers.trainer.data.notes import Notes, RecordError
+from isles.workers.trainer.data.notes import Notes, RecordError, UnwantedError
 from isles.workers.trainer.data.records.content import (
     IGNORED_LABEL,
     Chat,
@@ -37,6 +37,7 @@ from isles.workers.trainer.data.records.fields import HARMLESS, MEDIA, Report, c
 from isles.workers.trainer.data.records.messages import (
     MESSAGES_MAX,
     Message,
+    has_other_text,
     is_trained,
     to_arguments,
     to_content,
@@ -67,6 +68,7 @@ from isles.workers.trainer.data.records.values import (
     with_json_values,
 )
 from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.split_column import may_mark_splits
 
 __all__ = ["IGNORED_LABEL", "Chat", "Completion", "Content", "Document", "Layouts", "Message", "Tokens", "is_trained"]
 
@@ -168,7 +170,7 @@ class Layouts:
         required = (name for layout in COLUMNS.values() for names in layout for name in names)
         known = {*required, *CHATS, *QUESTIONS, *ANSWERS, *REJECTED, *LABELS, *TOKEN_MASKS, *OPTIONAL, *MEDIA}
         known = known.union(map(column_key, filter(None, given)), *UNSUPPORTED)
-        return column_key(column) in known or bool(self._nested.within([column]))
+        return column_key(column) in known or bool(self._nested.within([column])) or may_mark_splits(column, settings)
 
     def is_message(self, record: Any) -> bool:
         """Return whether an item of a JSON array is a message of a chat, rather than a record."""
@@ -214,7 +216,7 @@ class Layouts:
         if isinstance(record, str):
             return "text", Document([record])
         if record is None or record in ({}, []):
-            raise RecordError("empty record")
+            raise UnwantedError("empty record")
         if is_chat(record):
             record = {self._columns.get(self._layout, COLUMNS["messages"])[0][0]: record}
         if not isinstance(record, dict):
@@ -255,7 +257,7 @@ class Layouts:
         chosen = [next((name for name in names if name in row), names[0]) for names in required]
         values = [row.get(name) for name in chosen]
         if values[-1] is None or (values[0] is None and columns is self._fallback):
-            raise RecordError(f"empty {chosen[-1 if values[-1] is None else 0]}")
+            raise UnwantedError(f"empty {chosen[-1 if values[-1] is None else 0]}")
         for name in chosen:
             row.pop(name, None)
         return layouts[0], values
@@ -267,12 +269,12 @@ class Layouts:
             if len(chats) == 1 and chats[0] not in (*QUESTIONS, *REJECTED):
                 return "messages", [row.pop(chats[0])]
         if not row:
-            raise RecordError("empty record")
+            raise UnwantedError("empty record")
         column = self._file_text_column() if self._file_text_column else self.text_column([record])
         if column in row:
             return "text", [row.pop(column)]
         if (column and column in map(column_key, record)) or (self._finds_text and self._is_blank(record, row)):
-            raise RecordError("empty text")
+            raise UnwantedError("empty text")
         expected = " or ".join(" + ".join(names[0] for names in required) for required in self._columns.values())
         causes = [f"{cause}." for names, cause in UNSUPPORTED.items() if row.keys() >= set(names)]
         cause = f"cannot tell what to train on. The columns are {_listed(record)}; expected {expected}."
@@ -310,7 +312,7 @@ class Layouts:
         row.update({name: parsed_cell(row[name]) for name in ("tools", "functions", "history") if name in row})
         if len(values) == 1:
             if not isinstance(chat := _unwrapped(_nested(values[0]), row, report), list):
-                raise RecordError(
+                raise (UnwantedError if is_empty(chat) else RecordError)(
                     "the chat is not a list of messages in JSON or Python notation; repair it, or train on it as "
                     "plain text with --text-column"
                 )
@@ -343,7 +345,7 @@ class Layouts:
         if present.isdisjoint(REJECTED) and not is_chat(_nested(row.get(name))):
             return None
         if name not in row:
-            raise RecordError(f"empty {name}")
+            raise UnwantedError(f"empty {name}")
         chosen, rejected = _nested(row.pop(name)), _nested(take(row, *REJECTED))
         prompt = _unwrapped(_nested(row.get(source)), row, report)
         layout = self._layout
@@ -400,7 +402,7 @@ class Layouts:
             for call in message.get("tool_calls", ()):
                 call["function"]["arguments"] = to_arguments(call["function"]["arguments"])
         if not any(map(is_trained, messages)):
-            raise RecordError(_why_no_reply(messages, row))
+            raise _why_no_reply(messages, row)
         if "system" in row and messages[0]["role"] != "system":
             messages.insert(0, {"role": "system", "content": to_content(row.pop("system"))})
         elif row.get("system") == messages[0]["content"]:
@@ -437,11 +439,16 @@ def _keep_last_answer(messages: list[Message]) -> None:
         message["weight"] = 0
 
 
-def _why_no_reply(messages: list[Message], row: Row) -> str:
+def _why_no_reply(messages: list[Message], row: Row) -> RecordError:
     for name in filter(row.__contains__, ANSWERS):
-        return f"no assistant reply; to add one, pass the chat as --prompt-column, and --completion-column {name}"
-    is_marked = messages and is_trained({**messages[-1], "weight": 1})
-    return "no reply is marked to be trained" if is_marked else "no assistant reply"
+        return RecordError(
+            f"no assistant reply; to add one, pass the chat as --prompt-column, and --completion-column {name}"
+        )
+    if messages and is_trained({**messages[-1], "weight": 1}):
+        return UnwantedError("no reply is marked to be trained")
+    replies = [message for message in messages if message["role"] == "assistant"]
+    is_misread = any(map(has_other_text, replies)) if replies else sum(one["role"] != "system" for one in messages) > 1
+    return (RecordError if is_misread else UnwantedError)("no assistant reply")
 
 
 def _named(given: list[str], defaults: list[tuple[str, ...]]) -> list[tuple[str, ...]]:

@@ -6,8 +6,8 @@ import json
 from contextlib import suppress
 from typing import Any, Final
 
-from isles.workers.trainer.data.notes import RecordError
-from isles.workers.trainer.data.records.fields import Report
+from isles.workers.trainer.data.notes import RecordError, UnwantedError
+from isles.workers.trainer.data.records.fields import HARMLESS, Report
 from isles.workers.trainer.data.records.values import (
     as_list,
     as_object,
@@ -52,6 +52,12 @@ def is_trained(message: Message) -> bool:
     return message["role"] == "assistant" and message.get("weight") != 0 and has_content
 
 
+def has_other_text(message: Message) -> bool:
+    """Return whether a message has text in an unknown field, which may be its content."""
+    known = HARMLESS.union({"role", "content"}, *STANDARD_FIELDS.values())
+    return any(isinstance(value, str) and value.strip() for name, value in message.items() if name not in known)
+
+
 def to_message(fields: dict[str, Any], report: Report) -> Message:
     """Convert a message in the format of OpenAI or ShareGPT. Unknown fields are reported, and kept for the template."""
     role = column_key(str(take(fields, "role", "from", default="")))
@@ -66,7 +72,7 @@ def to_message(fields: dict[str, Any], report: Report) -> Message:
     if role in ("function_call", "tool_call"):
         content, calls = "", parsed(content)
     if content is None and ROLES[role] != "assistant":
-        raise RecordError("a message has no content")
+        raise (RecordError if has_other_text(fields) else UnwantedError)("a message has no content")
     if ROLES[role] == "tool" and isinstance(content, dict):
         content = json.dumps(content, ensure_ascii=False)
     if calls:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.notes import UnwantedError
 from isles.workers.trainer.data.records.values import column_key, parsed_cell
 from isles.workers.trainer.data.settings import DataSettings
 
@@ -31,7 +31,7 @@ class NestedColumns:
         """Do what `flatten` does. Raises RecordError for a missing field, since parquet stores an empty one alike."""
         flat: dict[str, Any] = self.flatten(record)
         if self._paths and (missing := self.within(record).difference(map(column_key, flat))):
-            raise RecordError(f"the field {min(missing)!r} is empty or missing")
+            raise UnwantedError(f"the field {min(missing)!r} is empty or missing")
         return flat
 
     def _opened(self, fields: Mapping[Any, Any], prefix: str) -> dict[str, Any]:

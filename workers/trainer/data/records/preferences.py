@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.notes import RecordError, UnwantedError
 from isles.workers.trainer.data.records.dialects import is_chat, role_of
 from isles.workers.trainer.data.records.values import (
     FALSE,
@@ -44,7 +44,7 @@ NO_PROMPT: Final = "a preference pair without a prompt; name the prompt's column
 def split_text_pair(chosen: str, rejected: str) -> tuple[str, str]:
     """Return the prompt that two texts start with, and the rest of the chosen one."""
     if chosen == rejected:
-        raise RecordError("the chosen and rejected texts are the same")
+        raise UnwantedError("the chosen and rejected texts are the same")
     shared = common_prefix(chosen, rejected)
     # The answers may start alike too, so cut after the last speaker of a transcript, or else before a whole word.
     speakers = [match.end() for match in re.finditer(r"\n\nAssistant:", shared)]
@@ -158,7 +158,7 @@ class AnswerLabels:
                     f"{place}: the column {self._given!r} {found}. With text data, --label-column names a column of "
                     "true and false, or 1 and 0, that marks good and bad answers. Fix it, or leave out the flag."
                 )
-            raise RecordError(f"empty {self._given}")
+            raise UnwantedError(f"empty {self._given}")
         is_rated = False
         for name in self._names:
             if name in row and (flag := as_flag(row[name])) is not None and self._is_label(name, row[name]):
@@ -166,7 +166,7 @@ class AnswerLabels:
                     self._check_rating(row[name], place)
                 del row[name]
                 if not flag:
-                    raise RecordError(
+                    raise UnwantedError(
                         f"{name!r} marks the answer as bad; to learn from bad answers, use TRL's KTOTrainer with "
                         f"IslesCallback; if the column means something else, pass --label-column {NO_LABELS}"
                     )

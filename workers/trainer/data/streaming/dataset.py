@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,7 +11,7 @@ from typing import Any
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.runtime.digests import digest_of
-from isles.workers.trainer.data.context import NoExamplesError
+from isles.workers.trainer.data.context import SkippedRowsError
 from isles.workers.trainer.data.mixing.mixed_stream import SHARDS_PER_INTERLEAVED
 from isles.workers.trainer.data.mixing.mixture import (
     Selection,
@@ -23,6 +22,7 @@ from isles.workers.trainer.data.mixing.mixture import (
 )
 from isles.workers.trainer.data.notes import Notes, counted
 from isles.workers.trainer.data.prepared import PreparedData, RowLengths
+from isles.workers.trainer.data.row_counts import RowCounts
 from isles.workers.trainer.data.settings import DataSettings, joined_pins
 from isles.workers.trainer.data.sources import check_disjoint
 from isles.workers.trainer.data.streaming.listing import Listing, list_source
@@ -66,22 +66,34 @@ def open_streams(
     converter, labels = Converter(make_builder(notes), notes), short_labels([one.data for one in each])
     sources, samples, previews, sample_warnings, lengths = [], [], [], [], []
     validation: list[_Sample] = []
+    refusals: list[str] = []
 
     def sample(source: StreamedSource, listing: Listing) -> _Sample:
-        notes.lengths.clear()
-        examples, counts = source.sample(notes), notes.lengths
-        if is_fitted and counts and source.has_small_sample:
-            counts = _lengths_of_full_sample(listing, source.settings, make_builder) or counts
-        lengths.append(RowLengths(listing.store.label, list(counts.items())))
+        notes.rows = RowCounts()
+        examples, counts = source.sample(notes), notes.rows
+        if source.has_small_sample and ((is_fitted and counts.lengths) or settings.limits_skipped_rows):
+            full = _counts_of_full_sample(listing, source.settings, make_builder)
+            counts = full if full.lengths or full.lost else counts
+        lengths.append(RowLengths(listing.store.label, list(counts.lengths.items())))
+        refusals.append(counts.refusal(listing.store.label) if settings.limits_skipped_rows else "")
         if not examples:
             failure = f"{listing.store.label} has no usable examples in the sample of its files."
-            raise NoExamplesError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]), lengths)
+            raise SkippedRowsError(
+                " ".join([failure, *notes.sentences(), "Fix the data or pass other files."]), lengths
+            )
         return _Sample(examples, context * TOKEN_TYPE.itemsize)
 
     for listing, own in zip(listings, each, strict=True):
         supplied = evaluation or listing
         if supplied.validation and (evaluation is None or not validation):
-            validated = StreamedSource(supplied.store, supplied.validation, own, converter, is_excluded=excludes)
+            validated = StreamedSource(
+                supplied.store,
+                supplied.validation,
+                own,
+                converter,
+                is_excluded=excludes,
+                setting="eval_data" if evaluation else None,
+            )
             validation.append(sample(validated, supplied))
             sample_warnings.append(_sample_warning(supplied, validated))
             converter.builder.take_previews()
@@ -98,7 +110,9 @@ def open_streams(
         previews.append(converter.builder.take_previews())
         if not supplied.validation:
             validation.append(samples[-1])
-            sample_warnings.append(_sample_warning(listing, source))
+            sample_warnings += [_sample_warning(listing, source), _copies_warning(listing, source)]
+    for refusal in filter(None, refusals):
+        raise SkippedRowsError(refusal, lengths)
     sizes = [source.parts.num_bytes for source in sources]
     weights = given or [size / sum(sizes) for size in sizes]
     held_out = Selection(validation) if evaluation else mixed_validation(validation, weights, settings.data_version)
@@ -138,14 +152,14 @@ def open_streams(
     )
 
 
-def _lengths_of_full_sample(
+def _counts_of_full_sample(
     listing: Listing, settings: DataSettings, make_builder: Callable[[Notes], TextBuilder]
-) -> Counter[int]:
+) -> RowCounts:
     """Measure more rows than a small source can hold out. A malformed one ends that, and training will skip it."""
     notes = Notes()
     with suppress(UsageError):
         StreamedSource(listing.store, listing.train, settings, Converter(make_builder(notes), notes)).sample(notes)
-    return notes.lengths
+    return notes.rows
 
 
 def _by_identity(listing: Listing, files: Sequence[File]) -> dict[Hashable, str]:
@@ -203,6 +217,15 @@ def _sample_warning(listing: Listing, source: StreamedSource) -> str:
         f"The validation sample of {listing.store.label} has only early records of {files[0].name}{more}, because "
         "compressed files, JSON arrays and parquet row groups can only be read from their start. If the records are "
         "sorted, shuffle them, or pass --eval-data as JSONL without compression."
+    )
+
+
+def _copies_warning(listing: Listing, source: StreamedSource) -> str:
+    if not source.trains_on_sample:
+        return ""
+    return (
+        f"{listing.store.label} repeats a few rows, so its validation sample is also trained on. The validation loss "
+        "will not show overfitting. Add data, or pass --eval-data."
     )
 
 

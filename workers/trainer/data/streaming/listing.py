@@ -25,7 +25,13 @@ from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.passages import PASSAGE_CHARS_MIN
 from isles.workers.trainer.data.records.values import common_prefix
 from isles.workers.trainer.data.settings import DataSettings, is_url
-from isles.workers.trainer.data.sources import NoFilesError, choose_splits, local_text_splits, text_splits_by_name
+from isles.workers.trainer.data.sources import (
+    NoFilesError,
+    choose_splits,
+    hub_splits,
+    local_text_splits,
+    text_splits_by_name,
+)
 from isles.workers.trainer.data.streaming.retry import SourceError
 from isles.workers.trainer.data.streaming.stores import BucketStore, File, FolderStore, Store, WebStore
 
@@ -125,7 +131,7 @@ def list_source(settings: DataSettings, setting: str, notes: Notes) -> Listing:
     else:
         hub = HubDataset(name, values[f"{setting}_revision"], is_streamed=True)
         pinned = {setting: hub.name, f"{setting}_revision": hub.commit}
-        store, splits = _list_hub(hub)
+        store, splits = _list_hub(hub, version)
     by_name = {file.name: file for files in splits.values() for file in files}
     names = {split: [file.name for file in files] for split, files in splits.items()}
     chosen = choose_splits(names, setting, settings.model_copy(update={"data": store.label}), notes)
@@ -160,14 +166,14 @@ def _list_folder(name: str, splits: dict[str, list[Path]]) -> tuple[Store, Split
         raise UsageError(f"Cannot read {name}: {error}. Check the path and its permissions.") from error
 
 
-def _list_hub(hub: HubDataset) -> tuple[Store, Splits]:
+def _list_hub(hub: HubDataset, version: int) -> tuple[Store, Splits]:
     from huggingface_hub import hf_hub_url
     from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
     url_of = partial(hf_hub_url, hub.repo, repo_type="dataset", revision=hub.commit)
     remedy = "Set HF_TOKEN for a private or gated dataset."
     store = WebStore(hub.name, url_of, remedy, build_hf_headers(), is_pinned=True)
-    splits, files = hub.splits(), hub.files()
+    splits, files = hub_splits(hub, version), hub.files()
     return store, {split: [File(name, *files[name]) for name in names] for split, names in splits.items()}
 
 

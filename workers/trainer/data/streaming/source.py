@@ -18,7 +18,7 @@ from contextlib import closing, contextmanager, nullcontext
 from itertools import groupby
 from pathlib import Path
 from threading import RLock
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -27,11 +27,15 @@ from isles.proto.messages import COUNT_MAX, SHARDS_MAX
 from isles.proto.runtime.digests import digest_of
 from isles.workers.sampling.sampler import shuffled_index
 from isles.workers.trainer.data.formats.readers import Records, reading
+from isles.workers.trainer.data.marked_files import split_columns
 from isles.workers.trainer.data.mixing.blocks import Block
 from isles.workers.trainer.data.notes import Deferred, DeferredNotes, Notes
 from isles.workers.trainer.data.records.layouts import Document, Tokens
 from isles.workers.trainer.data.records.preferences import class_records
+from isles.workers.trainer.data.row_counts import RowCounts
 from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.split_column import MarkedRows
+from isles.workers.trainer.data.streaming.copies import OTHER_ROWS_MAX, affordable_keys
 from isles.workers.trainer.data.streaming.parts import PART_BYTES_MAX, Parts
 from isles.workers.trainer.data.streaming.records import REQUEST_BYTES, Skip, SpanReader
 from isles.workers.trainer.data.streaming.retry import SourceError, concurrently
@@ -68,6 +72,9 @@ EXCLUDED_BYTES_MAX: Final = 16 << 20
 WARNINGS_MAX: Final = 20
 """Warnings about skipped records that are shown in full. After them, only every doubling of their number is."""
 
+DAMAGE_ROWS: Final = 1000
+"""The rows that the unreadable rest of a part counts as. It may have any number."""
+
 SkipRest = Callable[[str, UsageError], None]
 """Called with the name of a file that cannot be read any further, and the cause."""
 _Item = TypeVar("_Item")
@@ -77,6 +84,8 @@ class _Taken(NamedTuple):
     """The result of sampling one part."""
 
     records: Pairs
+    others: Pairs
+    """Some of the records that were read, but not taken."""
     num_chars_read: int
     is_whole: bool
     """Whether the part was read to its end."""
@@ -103,19 +112,29 @@ class Converter:
     def examples(self, records: Pairs, others: Sequence[Any], skip: Skip) -> list[bytes]:
         """Tokenise and pack records as `TextBuilder.convert` does. `skip` is called for each one that is malformed."""
         with self._lock:
+            counts = copy.deepcopy(self._notes.rows)
             try:
                 return list(self.builder.convert(records, others, self._settings))
             except UsageError:
                 list(self.builder.convert([]))  # drops the half-packed window
                 usable = [record for record in records if self._is_usable(record, others, skip)]
+                self._notes.rows = counts  # without the attempts
                 return list(self.builder.convert(usable, others, self._settings))
 
     def examples_and_warnings(
         self, records: Pairs, others: Sequence[Any], skip: Skip
-    ) -> tuple[list[bytes], tuple[str, ...]]:
-        """Call `examples` and `new_warnings` in one turn, so that a finished block does not wait for the next one."""
+    ) -> tuple[list[bytes], tuple[str, ...], RowCounts]:
+        """Call `examples` and `new_warnings` in one turn, so that a finished block does not wait for the next one.
+
+        Also return the counts of these records.
+        """
         with self._lock:
-            return self.examples(records, others, skip), self.new_warnings()
+            self._notes.rows = RowCounts()
+            return self.examples(records, others, skip), self.new_warnings(), self._notes.rows
+
+    def keys(self, records: Pairs) -> list[int]:
+        """Return the keys that records share with their copies."""
+        return self.builder.keys(records, self._settings)
 
     def new_warnings(self) -> tuple[str, ...]:
         """Return the warnings if there is a new kind, or if their count has doubled."""
@@ -147,6 +166,8 @@ class StreamedSource:
         num_shards_max: Limit of `num_shards`.
         holds_out: Whether `blocks` leaves out the records of `sample`.
         is_excluded: Whether `sample` makes the converter skip the rows of these files in all later sources.
+        setting: The setting that names the files, and so which rows are read if a column marks their splits. Without
+            it, all are.
     """
 
     def __init__(
@@ -159,6 +180,7 @@ class StreamedSource:
         num_shards_max: int = SHARDS_MAX,
         holds_out: bool = False,
         is_excluded: bool = False,
+        setting: Literal["data", "eval_data"] | None = "data",
     ) -> None:
         self.parts = Parts(files)
         self.num_shards = min(len(self.parts), num_shards_max)
@@ -178,6 +200,12 @@ class StreamedSource:
         self._picks: dict[int, Pick] = {}
         """By the index of their part."""
         self._holds_out, self._is_excluded = holds_out, is_excluded
+        self._setting = setting
+        self._marked: MarkedRows | None = None
+        self._released: dict[int, set[int]] = {}
+        """For each part, the sampled records that are trained on after all, because they have too many copies."""
+        self.trains_on_sample = False
+        """Whether the source is known to have too few different rows to leave out the copies of its sample."""
         self._classes: list[Any] = []
         """Records of the sample which show that a column holds classes, although a block may have only 0 and 1."""
         self._num_warnings = 0
@@ -186,22 +214,50 @@ class StreamedSource:
 
     def sample(self, notes: Notes) -> list[bytes]:
         """Return the examples of the fixed sample. Call it before `blocks`. Raises UsageError if it is malformed."""
-        if not self._rules.samples_streams_by_size:
-            taken = self._take_starts(notes)
-        else:
-            taken = self._take_by_size(notes)
+        take = self._take_by_size if self._rules.samples_streams_by_size else self._take_starts
+        taken = take(notes)
+        self._marked = self._find_marks(taken)
+        taken = take(notes) if self._marked else taken
+        if self._rules.samples_streams_by_size:
             self.sampled_at_start = self._sampled_at_start(taken)
         for method, arguments in (call for part in taken for call in part.notes):
             method(*arguments)
         self._reader.note_unused_columns(notes)
         self._classes = class_records([record for part in taken for record in part.classes])
-        with self._converter.builder.excluding() if self._is_excluded else nullcontext():
-            examples = [self._converter.examples(part.records, self._classes, self._refuse) for part in taken]
+        excludes_sample = self._holds_out and self._rules.excludes_sampled_rows and self._release_copies(taken)
+        parts = [self._divide(index, part.records) for index, part in zip(self._picks, taken, strict=True)]
+        with self._converter.builder.excluding() if self._is_excluded or excludes_sample else nullcontext():
+            examples = [self._converter.examples(held, self._classes, self._refuse) for held, _ in parts]
+        for _, released in parts:  # they count in what is known about the source
+            self._converter.examples(released, self._classes, self._refuse)
         if self._is_excluded:
             self._exclude()
         if not self._rules.samples_streams_by_size:
             return [example for part in examples for example in part]
         return balanced(examples, [part.records for part in taken], list(self._picks.values()))
+
+    def _find_marks(self, taken: Sequence[_Taken]) -> MarkedRows | None:
+        columns = split_columns(self.settings)
+        if not (self._setting and columns.is_enabled):
+            return None
+        for _, record in (pair for part in taken for pair in (*part.records, *part.others)):
+            columns.add(record)
+        return columns.choose(self._reader.store.label, is_validation=self._setting == "eval_data", is_sample=True)
+
+    def _release_copies(self, taken: Sequence[_Taken]) -> bool:
+        """Give the sampled rows with too many copies back to training. Return whether the others can be left out."""
+        keys = [self._converter.keys(part.records) for part in taken]
+        held = affordable_keys(keys, (key for part in taken for key in self._converter.keys(part.others)))
+        self.trains_on_sample = held is None
+        for index, own in zip(self._picks, keys, strict=True) if held else ():
+            self._released[index] = {number for number, key in enumerate(own) if key and key not in (held or ())}
+        return held is not None
+
+    def _divide(self, index: int, sampled: Pairs) -> tuple[Pairs, Pairs]:
+        """Return the sampled records of a part that are held out, and those that are released."""
+        released = self._released.get(index, set())
+        held = [pair for number, pair in enumerate(sampled) if number not in released]
+        return held, [sampled[number] for number in sorted(released)]
 
     def _exclude(self) -> None:
         def rows(index: int) -> Pairs:
@@ -308,7 +364,9 @@ class StreamedSource:
         with closing(self._records(index, deferred, check, lambda _, error: check(error), request_bytes)) as records:
             block, is_whole = next(_in_blocks(counting(records), BLOCK_CHARS if pick.is_spread else pick.total_chars))
         classes = class_records([record for _, record in block])
-        return _Taken(pick.split(block)[0], size_of(block), is_whole, classes, deferred.take())
+        sampled, others = pick.split(block)
+        others = others[:: 1 + len(others) // OTHER_ROWS_MAX]
+        return _Taken(sampled, others, size_of(block), is_whole, classes, deferred.take())
 
     def _refuse(self, error: UsageError) -> None:
         label = self._reader.store.label
@@ -338,32 +396,41 @@ class StreamedSource:
 
     def _part_blocks(self, index: int, start: int, end: int, num_skipped: int, seed: int) -> Iterator[Block]:
         problems: list[str] = []
-        notes = Notes()
+        notes, num_lost = Notes(), 0
         pick = self._picks.get(index) if self._holds_out else None
+        is_counted = start < self.pass_length and not self.settings.allow_skipped_rows
 
         def skip(error: UsageError) -> None:
+            nonlocal num_lost
+            num_lost += 1
             self._num_warnings += 1
             if self._num_warnings <= WARNINGS_MAX or self._num_warnings.bit_count() == 1:
                 problems.append(f"Skipped malformed data ({self._num_warnings:,} so far): {error}")
 
         def skip_rest(name: str, error: UsageError) -> None:
+            nonlocal num_lost
+            num_lost += DAMAGE_ROWS
             if (index, name) not in self._damaged:
                 self._damaged.add((index, name))
                 problems.append(f"Skipped the rest of {name}, or of one part of it: {error}")
 
-        records = self._records(index, notes, skip, skip_rest, REQUEST_BYTES)
+        records = self._records(index, notes, skip, skip_rest, REQUEST_BYTES, is_quiet=True)
         room = pick.total_chars if pick and not pick.is_spread else BLOCK_CHARS
         for number, (block, is_last) in enumerate(_in_blocks(records, room)):
             if number < num_skipped and not is_last:
+                num_lost = 0
                 continue
             first = start + number * EXAMPLES_MAX
             examples: list[bytes] = []
             conversion_warnings: Sequence[str] = ()
+            counts = RowCounts()
             if pick and not number:
-                block[:] = pick.split(block)[1]
+                sampled, others = pick.split(block)
+                block[:] = others + self._divide(index, sampled)[1]
+                del sampled, others
             if block and number >= num_skipped:
                 key = f"{seed} {index} {first}"
-                examples, conversion_warnings = self._converter.examples_and_warnings(
+                examples, conversion_warnings, counts = self._converter.examples_and_warnings(
                     _shuffled(block, key), self._classes, skip
                 )
                 examples = _shuffled(examples, f"{key} examples")
@@ -378,12 +445,18 @@ class StreamedSource:
             warnings = [f"{self._reader.store.label}: {text}" for text in problems]
             problems.clear()
             warnings += conversion_warnings
-            yield Block(first, end if is_last else first + EXAMPLES_MAX, examples, warnings)
+            rows = (counts.num_kept, counts.lost.total() + num_lost) if is_counted else (0, 0)
+            num_lost = 0
+            yield Block(first, end if is_last else first + EXAMPLES_MAX, examples, warnings, *rows)
 
     def _records(
-        self, index: int, notes: Notes, skip: Skip, skip_rest: SkipRest, request_bytes: int
+        self, index: int, notes: Notes, skip: Skip, skip_rest: SkipRest, request_bytes: int, *, is_quiet: bool = False
     ) -> Generator[tuple[str, Any], None, None]:
-        """Yield a part's records. A damaged file ends early, since the run pins it and it cannot be repaired."""
+        """Yield a part's records. A damaged file ends early, since the run pins it and it cannot be repaired.
+
+        With `is_quiet`, the rows of other splits are not added to `notes`.
+        """
+        marked = self._marked._replace(reported=frozenset()) if self._marked and is_quiet else self._marked
 
         def guarded(name: str, items: Any) -> Iterator[Any]:
             with _skipping(name, skip_rest):
@@ -391,7 +464,8 @@ class StreamedSource:
 
         for span in self.parts[index]:
             name = span.file.name
-            for place, record in guarded(name, self._reader.records(span, notes, skip, request_bytes)):
+            records = self._reader.records(span, notes, skip, request_bytes)
+            for place, record in guarded(name, marked.select(records, notes) if marked else records):
                 is_lazy = isinstance(record, Document | Tokens)
                 yield place, type(record)(guarded(name, record.blocks)) if is_lazy else record
 

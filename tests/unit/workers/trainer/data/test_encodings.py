@@ -1,6 +1,8 @@
 """Data is UTF-8 unless `--encoding` names another encoding, and is refused instead of garbled."""
 
+import gzip
 import json
+from functools import partial
 
 import pytest
 
@@ -68,7 +70,7 @@ def test_a_byte_that_the_named_encoding_lacks_is_refused(write, load):
 def test_a_file_in_utf_8_is_not_garbled_by_the_encoding_of_the_others(actual, given, write, load):
     write("a.csv", "text\nücret\n".encode(given))
     write("b.csv", "text\nödeme\n".encode(actual))
-    with pytest.raises(UsageError, match=r"b.csv, line 1: the file is UTF-8.*--encoding b.csv=utf-8 for this file"):
+    with pytest.raises(UsageError, match=r"b.csv, line [12]: the file is UTF-8.*--encoding b.csv=utf-8 for this file"):
         load("a.csv", eval_data="b.csv", encoding=given)
     for encoding in (f"{given}\nb.csv=utf-8", f"a.*={given}"):
         data = load("a.csv", eval_data="b.csv", encoding=encoding)
@@ -90,7 +92,7 @@ def test_the_cache_follows_the_encoding(write, load):
 
 def test_a_table_of_image_labels_follows_the_encoding(write, tmp_path):
     write("metadata.csv", "file_name,label\na.png,kuş\n".encode("cp1254"))
-    tables = LabelTables([tmp_path / "metadata.csv"], DataSettings(encoding="cp1254"), Notes())
+    tables = LabelTables([tmp_path / "metadata.csv"], DataSettings(encoding="cp1254"), Notes(), {})
     assert tables.classes([tmp_path / "a.png"], has_class_folders=False) == {tmp_path / "a.png": "kuş"}
 
 
@@ -129,3 +131,16 @@ def test_a_private_site_names_its_own_encoding(write):
     assert adopt(record, {"encoding": "cp1250"})["encoding"] == "cp1250"
     site = DataSettings(data=write("b.csv", "treść\nmiłego\n".encode("cp1250")), encoding="cp1250")
     assert inherited_flags(record | {"text_column": "treść"}, site) == ({"text_column": "treść"}, [])
+
+
+@pytest.mark.parametrize(("name", "streaming"), [("a.csv", False), ("a.txt", False), ("a.txt.gz", True)])
+def test_utf_8_is_refused_wherever_its_first_accent_is(write, load, name, streaming):
+    def save(ending):
+        content = b"text\n" + b"a plain line\n" * 6000 + ending
+        return write(name, gzip.compress(content) if name.endswith(".gz") else content)
+
+    read = partial(load, streaming=streaming, encoding="cp1252")
+    with pytest.raises(UsageError, match=rf"{name}, line 6002: the file is UTF-8.*{name}=utf-8"):
+        read(save("crème".encode()))
+    assert read(name, data_version=11).num_tokens
+    assert read(save("crème".encode() + "crème".encode("cp1252"))).num_tokens

@@ -94,5 +94,5 @@ def test_a_stored_run_keeps_its_examples_and_warns(write):
 
 def test_no_other_data_setting_can_be_lost():
     refused_with_private_data = {"streaming", "data_weights"}
-    shared = TaskSettings.data_fields() - LOCAL - {"encoding"}  # each site names that of its own files
+    shared = TaskSettings.data_fields() - LOCAL - {"encoding", "allow_skipped_rows"}  # each site's own matter
     assert shared == {*READING_SETTINGS, *refused_with_private_data, "data_version"}
