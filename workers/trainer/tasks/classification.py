@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
+import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -16,9 +17,11 @@ from isles.workers.trainer.tasks.configured import Batch
 from isles.workers.trainer.tasks.head_fit import fitted_classes, head_warnings
 from isles.workers.trainer.tasks.pretrained_base import PretrainedTask, in_pieces
 
+MULTI_LABEL: Final = "multi_label_classification"
+
 
 class ClassificationTask(PretrainedTask):
-    """Single-label classification. The worker that starts a run declares its classes."""
+    """Classification with one label for each example. The worker that starts a run declares its classes."""
 
     @cached_property
     def _classes(self) -> list[str]:
@@ -48,6 +51,28 @@ class ClassificationTask(PretrainedTask):
         is_kept = self.is_fine_tuning and not self._has_new_classes and len(self._classes) == 2
         return is_kept and not self._source.has_former_heads and len(self._source.trained_classes) == 1
 
+    @property
+    def _was_multi_label(self) -> bool:
+        return self._source.config.problem_type == MULTI_LABEL and not self._has_single_score
+
+    @property
+    def _is_multi_label(self) -> bool:
+        """Whether the run keeps a head that scores each label on its own."""
+        is_kept = not self._has_new_classes and self._settings.data_rules.keeps_multi_label_heads
+        return is_kept and self._was_multi_label
+
+    def _class_loss(self, logits: Tensor, labels: Tensor) -> Tensor:
+        """Return the loss that transformers computes for the model's `problem_type`."""
+        if not self._is_multi_label:
+            return functional.cross_entropy(logits, labels)
+        targets = labels.unsqueeze(1) == torch.arange(logits.shape[1], device=labels.device)
+        return functional.binary_cross_entropy_with_logits(logits, targets.float())
+
+    def _describe_prediction(self, logits: Tensor) -> str:
+        """Name the likeliest class of one example, as `sample` does."""
+        probability, label = (logits.sigmoid() if self._is_multi_label else logits.softmax(dim=0)).max(dim=0)
+        return f": {self._classes[int(label)]} ({float(probability):.0%})"
+
     def _class_logits(self, logits: Tensor) -> Tensor:
         """Return a logit for each class. With 0 beside a single score, the loss is its binary cross-entropy."""
         return functional.pad(logits.float(), (1, 0)) if self._has_single_score else logits.float()
@@ -61,6 +86,13 @@ class ClassificationTask(PretrainedTask):
             if label not in present:
                 notes.add("Cannot train or validate", "label", "this data has no rows", shown(label))
         about_head = head_warnings(name, own, self._classes, is_kept=not self._has_new_classes)
+        if self._was_multi_label:
+            effect = "Each row teaches it that no other label applies"
+            effect = effect if self._is_multi_label else "The result will choose one label for each input"
+            about_head.append(
+                f"{name} is a multi-label classifier, and each row has one label. {effect}. For several labels in "
+                "a row, write a custom task."
+            )
         return [*warnings, *notes.sentences(), *about_head]
 
     @property
@@ -81,7 +113,7 @@ class ClassificationTask(PretrainedTask):
             config.id2label, config.label2id = {0: name}, {name: 0}
             return config
         config.id2label, config.label2id = dict(enumerate(self._classes)), self._class_ids
-        config.problem_type = "single_label_classification"
+        config.problem_type = MULTI_LABEL if self._is_multi_label else "single_label_classification"
         return config
 
     def count_tokens(self, batch: Batch) -> int:

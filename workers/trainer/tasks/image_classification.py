@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from PIL import Image, ImageOps
 from torch import Tensor, nn
-from torch.nn import functional
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.workers.learner.devices.uploads import upload
@@ -25,7 +24,7 @@ from isles.workers.trainer.tasks.settings import TaskSettings
 
 
 class ImageClassificationTask(ClassificationTask):
-    """Single-label image classification. One image counts as one token."""
+    """Image classification. One image counts as one token."""
 
     @classmethod
     def choose_context(cls, settings: Any, source: ModelSource, requested: int | None) -> Context:  # noqa: ARG003
@@ -89,9 +88,7 @@ class ImageClassificationTask(ClassificationTask):
         return {"pixel_values": pixels, "labels": torch.zeros(size, dtype=torch.long)}
 
     def loss(self, model: Any, batch: Batch) -> Tensor:
-        return functional.cross_entropy(
-            self._logits(model, batch["pixel_values"]), upload(batch["labels"], model.device)
-        )
+        return self._class_loss(self._logits(model, batch["pixel_values"]), upload(batch["labels"], model.device))
 
     @torch.no_grad()
     def validation_metrics(self, model: nn.Module) -> dict[str, float]:
@@ -101,7 +98,7 @@ class ImageClassificationTask(ClassificationTask):
         ]
         logits, labels = (torch.cat(parts) for parts in zip(*pairs, strict=True))
         accuracy = (logits.argmax(dim=1) == labels).float().mean()
-        return {"loss": float(functional.cross_entropy(logits, labels)), "accuracy": float(accuracy)}
+        return {"loss": float(self._class_loss(logits, labels)), "accuracy": float(accuracy)}
 
     @torch.no_grad()
     def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
@@ -111,8 +108,7 @@ class ImageClassificationTask(ClassificationTask):
                 pixels = self._pixels([ImageOps.exif_transpose(image).convert("RGB")])
         except OSError as error:
             raise UsageError(f"Cannot read {prompt!r} ({error}). Pass an image file as --prompt.") from error
-        probability, label = self._logits(model.float(), pixels)[0].softmax(dim=0).max(dim=0)
-        return f": {self._classes[int(label)]} ({float(probability):.0%})"
+        return self._describe_prediction(self._logits(model.float(), pixels)[0])
 
     def _logits(self, model: Any, pixels: Tensor) -> Tensor:
         return self._class_logits(model(pixel_values=upload(pixels, model.device).to(model.dtype)).logits)

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 
 from isles.proto.errors import ConfigError, shown
 from isles.proto.run.record import Scalar
@@ -33,7 +32,7 @@ LORA_RATE: Final = 5e-4
 
 
 class TextClassificationTask(ClassificationTask):
-    """Single-label text classification. One example counts as one token."""
+    """Text classification. One example counts as one token."""
 
     default_epochs = 3.0
 
@@ -153,7 +152,7 @@ class TextClassificationTask(ClassificationTask):
         return self._class_logits(model(**inputs).logits)
 
     def loss(self, model: Any, batch: Batch) -> Tensor:
-        return functional.cross_entropy(self._logits(model, batch), upload(batch["labels"], model.device))
+        return self._class_loss(self._logits(model, batch), upload(batch["labels"], model.device))
 
     @torch.no_grad()
     def validation_metrics(self, model: nn.Module) -> dict[str, float]:
@@ -172,7 +171,7 @@ class TextClassificationTask(ClassificationTask):
         own = set(self.data.used_labels)
         is_counted = (occurrences > 0) | torch.tensor([name in own or len(own) == 1 for name in self._classes])
         return {
-            "loss": float(functional.cross_entropy(logits, labels)),
+            "loss": float(self._class_loss(logits, labels)),
             "accuracy": float(hits.sum() / len(labels)),
             "macro_f1": float((2 * hits / occurrences.clamp(min=1))[is_counted].mean()),
         }
@@ -182,5 +181,4 @@ class TextClassificationTask(ClassificationTask):
         """Classify `prompt`. A tab separates the texts of a pair."""
         texts = prompt.split("\t", 1) if self._metadata.get(LAYOUT) == "labelled pairs" else [prompt]
         inputs = self._tokenizer(*texts, truncation=True, max_length=self._settings.context, return_tensors="pt")
-        probability, label = self._logits(model, dict(inputs))[0].softmax(dim=0).max(dim=0)
-        return f": {self._classes[int(label)]} ({float(probability):.0%})"
+        return self._describe_prediction(self._logits(model, dict(inputs))[0])

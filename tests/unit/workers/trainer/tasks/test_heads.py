@@ -15,7 +15,7 @@ from isles.workers.trainer.tasks.head_fit import fitted_classes, head_warnings
 from isles.workers.trainer.tasks.sharing import adopt
 from isles.workers.trainer.training.step import InnerStep
 from support.model_sweep import assert_same, disturb, outputs_of, publish
-from support.text_classifiers import save_classifier, write_table
+from support.text_classifiers import WORDS, save_classifier, write_table
 
 INPUTS = {"input_ids": torch.tensor([[5, 6, 7, 2]])}
 CLASSIFIER = transformers.AutoModelForSequenceClassification
@@ -148,3 +148,25 @@ def test_a_custom_task_says_what_it_trains_counts_and_offers(tmp_path):
     assert (task.counts_examples, task.can_sample) == (True, False)
     type(own).count_tokens = type(own).sample = print
     assert (task.counts_examples, task.can_sample) == (False, True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rank", [0, 2])
+def test_a_multi_label_head_stays_multi_label(tmp_path, rank):
+    base = save_classifier(tmp_path / "base", labels=WORDS, problem_type="multi_label_classification")
+    own = {"model": base, "data": write_table(tmp_path / "a.csv"), "lora_rank": rank}
+    task = load_task("hf", own)
+    model, batch = task.build_model(1).eval(), next(task._validation_batches())
+    (folder := tmp_path / "out").mkdir()
+    task.export(model, folder)
+    result = CLASSIFIER.from_pretrained(folder)
+    assert result.config.problem_type == "multi_label_classification"
+    expected = result(**batch | {"labels": functional.one_hot(batch["labels"], 3).float()}).loss
+    assert task.loss(model, batch).item() == pytest.approx(expected.item(), abs=1e-5)
+    assert "no other label applies" in " ".join(task.data_warnings)
+
+    other_labels = {"data": write_table(tmp_path / "b.csv", {"ham": "a", "spam": "b"})}
+    for changes in (other_labels, {"data_version": 11}):
+        task = load_task("hf", own | changes)
+        assert task.build_model(1).config.problem_type == "single_label_classification"
+        assert "will choose one label" in " ".join(task.data_warnings)
