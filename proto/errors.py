@@ -8,6 +8,7 @@
     |   |-- ManifestError
     |   |-- SameBatchesError
     |   |-- ScriptError
+    |   |-- SplitError
     |   `-- StoreLockedError
     |-- RemoteDataError             invalid data from a peer
     |   |-- MessageError
@@ -82,6 +83,12 @@ class SameBatchesError(UsageError):
 
 class ScriptError(UsageError):
     """A script does something that would spoil the run's result. It fails the run, even after the budget."""
+
+
+class SplitError(UsageError):
+    """The processes of a custom task divide its data differently into training and validation rows."""
+
+    problem = "The task splits its data differently in each process"
 
 
 class StoreLockedError(UsageError):

@@ -12,7 +12,14 @@ from typing import Final, Literal
 
 from isles.ops.exit_codes import HOPELESS_CODES, WAIT_CODES
 from isles.ops.processes.repeated_errors import REPEATS_MAX, RepeatedErrors
-from isles.proto.errors import ManifestError, ManifestMismatchError, OutOfMemoryError, SameBatchesError, ScriptError
+from isles.proto.errors import (
+    ManifestError,
+    ManifestMismatchError,
+    OutOfMemoryError,
+    SameBatchesError,
+    ScriptError,
+    SplitError,
+)
 
 HEALTHY_SECONDS: Final = 10.0
 """Uptime after which a child restarts without delay."""
@@ -125,7 +132,8 @@ class Child:
     def fail_if_refused(self, message: str) -> bool:
         """Give the child up if its last message is a refusal of its script, and return whether it is."""
         error = message.partition(":")[0].rpartition(".")[2]  # the class, in the last line of a traceback
-        is_bad_copy = error in COPY_ERRORS and self.rounds_at_start <= 0  # a latecomer must not end a healthy run
+        is_bad_copy = error in COPY_ERRORS or SplitError.problem in message  # a command prints no class
+        is_bad_copy &= self.rounds_at_start <= 0  # a latecomer must not end a healthy run
         if reason := "cannot share the run" if is_bad_copy else REFUSED_FOR.get(error):
             self.has_script_error, self.failure = True, f"{self.name} {reason}"
         return bool(reason)

@@ -117,7 +117,7 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> BaseTa
     """Load the task named on the command line; never call it with a name from the wire.
 
     `gpt` and `hf` take the fields of `TaskSettings`. `module:function` imports a module, also from the current
-    folder, and calls `function(settings)`, which returns a `Task`.
+    folder, and calls `function(settings)`, which returns a `Task`. Both draw the same random numbers in every process.
 
     Raises:
         ConfigError: the name or a setting is wrong.
@@ -134,7 +134,14 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> BaseTa
         return make_pretrained_task(settings or {})
     if not is_task_name(name):
         raise ConfigError(f"task = {name!r} is not a valid task name. Use `{BUILT_IN}` or `module:function`.")
-    task = _call(name, settings or {})
+    from isles.workers.trainer.tasks.fixed_draws import fixed_draws
+
+    with fixed_draws():
+        return _completed(name, _call(name, settings or {}), settings or {})
+
+
+def _completed(name: str, task: object, settings: Mapping[str, Scalar]) -> BaseTask:
+    """Give the user's object the members that it lacks."""
     if all(defines(task, member) for member in REQUIRED):
         return as_task(task)
     data = "dataset" if defines(task, "dataset") else "batches"
@@ -145,7 +152,7 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> BaseTa
         )
     from isles.workers.trainer.tasks.custom import CustomTask
 
-    return CustomTask(task, settings or {})
+    return CustomTask(task, settings)
 
 
 def _prefer_own_package(module: str) -> None:

@@ -49,6 +49,8 @@ SEQ2SEQ: Final = "seq2seq"
 """The kind with an encoder and a decoder."""
 DEFAULT_BATCH_SIZE: Final = "meta_batch_size"
 """In the record of a custom task: the batch size of workers that are given none."""
+SPLIT_SKETCH: Final = "meta_split_sketch"
+"""In the record of a custom task that has the defaults: the `split_sketch` of its first worker."""
 CONTINUES_ADAPTER: Final = "meta_continues_adapter"
 """In the record of a run whose `--model` is a LoRA adapter."""
 FROM_QLORA_MERGE: Final = "meta_from_qlora_merge"
@@ -108,8 +110,9 @@ def recorded_system_prompt(record: Mapping[str, Scalar]) -> str:
 
 
 def published(record: Mapping[str, Scalar]) -> dict[str, Scalar]:
-    """Return a run's task settings for a saved model: without the data's system prompt, keys and passwords."""
+    """Return a run's task settings for a saved model: without the data's rows or system prompt, keys and passwords."""
     settings = {**record, **secret_settings(record)}
+    settings.pop(SPLIT_SKETCH, None)
     if DEFAULT_PROMPT in record or not recorded_system_prompt(record):
         return settings
     settings[WITHHELD_PROMPT] = True
@@ -164,7 +167,7 @@ def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, 
 
 def adopt_custom(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, Scalar]:
     """Do what `adopt` does, for a custom task."""
-    shared = {name: value for name, value in record.items() if name not in NEVER_ADOPTED}
+    shared = {name: value for name, value in record.items() if name not in NEVER_ADOPTED | {SPLIT_SKETCH}}
     local = {name: own[name] for name in CUSTOM_OWN & own.keys()}
     for name in sorted(shared.keys() & local.keys()):
         if shared[name] != local[name]:

@@ -31,7 +31,7 @@ from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import ModelTensors, describe
 from isles.workers.learner.tensors.names import renamer
 from isles.workers.trainer.training.run_plan import plan_budget, plan_epochs, plan_sync, shared_tokens, site_tokens
-from isles.workers.trainer.training.run_task import make_task, own_task_settings, shared_task_settings, task_name
+from isles.workers.trainer.training.run_task import founding_task_settings, make_task, own_task_settings, task_name
 from isles.workers.trainer.training.step_count import token_unit
 from isles.workers.trainer.training.tensor_files import TYPES
 
@@ -68,7 +68,7 @@ def start_run(
         budget,
         run.seed,
         task_name(config),
-        shared_task_settings(task),
+        founding_task_settings(task),
         task.corpus_digest,
         private_data=task.private_data,
         epochs=plan_epochs(config, task) if task.private_data else None,

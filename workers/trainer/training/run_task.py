@@ -24,6 +24,7 @@ from isles.workers.trainer.tasks.sharing import (
     ALWAYS_RECORDED,
     CUSTOM_OWN,
     PER_WORKER,
+    SPLIT_SKETCH,
     adopt,
     adopt_custom,
     refuse_secrets,
@@ -79,6 +80,21 @@ def explicit_settings(config: Config) -> dict[str, Scalar]:
 def shared_task_settings(task: BaseTask) -> dict[str, Scalar]:
     """Return a task's settings for the run record: without those that hold on one machine only."""
     return {key: value for key, value in task.shared_settings.items() if key not in LOCAL_TASK_SETTINGS or value == ""}
+
+
+def founding_task_settings(task: BaseTask) -> dict[str, Scalar]:
+    """Add to `shared_task_settings` what only the process that starts a run states. Reads some of the data."""
+    from isles.workers.trainer.tasks.custom import CustomTask
+
+    return shared_task_settings(task) | ({SPLIT_SKETCH: task.split_sketch} if isinstance(task, CustomTask) else {})
+
+
+def check_split(record: RunRecord, task: BaseTask) -> None:
+    """Raise SplitError if a custom task would train on the rows that its run validates on."""
+    from isles.workers.trainer.tasks.custom import CustomTask
+
+    if isinstance(task, CustomTask):
+        task.check_split(str(record.task_settings.get(SPLIT_SKETCH, "")))
 
 
 def data_messages(task: BaseTask) -> tuple[str, Sequence[str]]:
@@ -148,6 +164,8 @@ def _adopt_custom(record: RunRecord, name: str, own: Mapping[str, Scalar]) -> Ba
     task = load_task(name, adopt_custom(record.task_settings, own))
     if isinstance(task, CustomTask):
         task.has_random_validation = record.has_random_validation
+        task.has_checked_split = SPLIT_SKETCH in record.task_settings
+    check_split(record, task)
     return task
 
 

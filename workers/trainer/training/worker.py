@@ -41,7 +41,7 @@ from isles.workers.sampling.stream import DataStream, as_stream
 from isles.workers.trainer.models.overflow import Fp16OverflowError
 from isles.workers.trainer.tasks.base import BaseTask
 from isles.workers.trainer.tasks.settings import TaskSettings
-from isles.workers.trainer.tasks.sharing import SOURCES, older_data_rules
+from isles.workers.trainer.tasks.sharing import SOURCES, SPLIT_SKETCH, older_data_rules
 from isles.workers.trainer.training.await_run import read_or_await
 from isles.workers.trainer.training.batch_advice import BatchShape, batch_size_advice
 from isles.workers.trainer.training.device_memory import release_cache
@@ -59,8 +59,10 @@ from isles.workers.trainer.training.run_plan import (
     site_tokens,
 )
 from isles.workers.trainer.training.run_task import (
+    check_split,
     data_messages,
     explicit_settings,
+    founding_task_settings,
     make_task,
     own_task_settings,
     shared_task_settings,
@@ -263,6 +265,7 @@ class _Worker:
             if record is None and not _is_planned_run(found, task, sync, seed):
                 return "another run"
             if record is None:
+                check_split(found, task)  # another worker may have started the run
                 self.next_run.note_created(found)
             self._log_run(task, learner, budget)
             if record is None:
@@ -423,7 +426,7 @@ class _Worker:
             budget=budget,
             seed=run.seed,
             task=task_name(self.config) if record is None else record.task,
-            task_settings=shared_task_settings(task),
+            task_settings=founding_task_settings(task) if record is None else shared_task_settings(task),
             corpus_digest=task.corpus_digest,
             private_data=task.private_data,
             num_examples=task.num_train_examples if task.private_data else None,
@@ -453,7 +456,8 @@ def _is_planned_run(record: RunRecord, task: BaseTask, sync: SyncSettings, seed:
     return (
         record.seed == seed
         and record.sync.fixed_values() == recorded_sync.fixed_values()
-        and record.task_settings == shared_task_settings(task)
+        and {name: value for name, value in record.task_settings.items() if name != SPLIT_SKETCH}
+        == shared_task_settings(task)
         and record.corpus_digest == task.corpus_digest
     )
 

@@ -23,7 +23,7 @@ from isles.ops.launcher.restart_policy import (
 )
 from isles.ops.processes.child import BACKOFF_SECONDS, CRASHES_MAX, HEALTHY_SECONDS, REFUSALS_MAX, Role
 from isles.ops.processes.pauses import PAUSE_SECONDS
-from isles.proto.errors import BrokerLostError, QuarantinedError, RestartError, StoreFullError
+from isles.proto.errors import BrokerLostError, QuarantinedError, RestartError, SplitError, StoreFullError
 
 CHILDREN = (
     ("broker", "broker"),
@@ -498,6 +498,14 @@ def test_a_run_finishes_without_its_evaluator(harness, code, seconds):
     assert harness.policy.children["evaluator"].failure
     assert harness.finish_training() == [Finalize()]
     assert harness.shut_down() == End("finished", "the budget is reached", has_lost_evaluator=True)
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_an_evaluator_with_another_split_fails_the_run(harness, has_finished):
+    if has_finished:
+        harness.finish_training()
+    harness.handle(ChildExited("evaluator", 2, f"isles: {SplitError.problem}, so the run would"))
+    assert (harness.policy.status, harness.policy.culprit) == ("failed", "evaluator")
 
 
 def test_a_failure_of_the_last_validation_is_recorded(harness):
