@@ -477,7 +477,8 @@ def signature_lines(name: str, function: Callable[..., Any]) -> list[str]:
 def constructor_lines(cls: type[Any]) -> list[str]:
     """Render a class's `__init__`, or its fields if the constructor is generated."""
     node = class_nodes(sys.modules[cls.__module__])[cls.__name__]
-    if any(isinstance(one, ast.FunctionDef) and one.name == "__init__" for one in node.body):
+    has_own = any(isinstance(one, ast.FunctionDef) and one.name == "__init__" for one in node.body)
+    if has_own or cls is package.Learner:
         return [*signature_lines(cls.__name__, cls.__init__), *docstring_lines(cls.__init__)]
     texts = texts_after(node.body)
     rows = []
@@ -495,7 +496,8 @@ def constructor_lines(cls: type[Any]) -> list[str]:
 def member_lines(cls: type[Any], *, is_advanced: bool = False) -> list[str]:
     """Render the ordinary or the advanced public properties and methods of a class."""
     properties, methods = [], []
-    for name, member in vars(cls).items():
+    inherited = vars(cls.__mro__[1]) if cls is package.Learner else {}  # which only adds the loops
+    for name, member in {**vars(cls), **inherited}.items():
         if name.startswith(("_", "on_")) and name != "__call__":  # only frameworks call the on_* hooks
             continue
         if cls is package.TransformersTask and not member.__doc__:  # only the trainer calls it

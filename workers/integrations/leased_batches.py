@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from fractions import Fraction
 from itertools import chain
 from typing import Any, Final
@@ -40,14 +40,22 @@ PADDING_TRIES: Final = 16
 """Examples to try for each free place of a batch. A rule may admit none, if the data has few different values."""
 
 
+def await_answer(learner: Learner, is_pending: Callable[[], bool] | None = None) -> None:
+    """Wait for the broker's answer, by default to the request for shards. An outage or a stop ends the wait."""
+    is_pending = is_pending or (lambda: learner.is_awaiting_shards)
+    while is_pending() and learner.is_connected and not learner.stop_requested:
+        time.sleep(POLL_SECONDS)
+        learner.poll()
+
+
 class _EpochCounter:
     """Converts a budget in tokens to epochs, which is possible while all steps count the same tokens per example."""
 
-    def __init__(self, learner: Learner, num_examples: int) -> None:
+    def __init__(self, learner: Learner, num_examples: int, example_tokens: Fraction | None) -> None:
         self._learner = learner
         self._num_examples = num_examples
         self._tokens = learner.tokens
-        self._example_tokens: Fraction | None = None
+        self._example_tokens = example_tokens
         """None before the first step, and 0 once two steps have differed."""
 
     def count(self, num_trained: int) -> None:
@@ -75,9 +83,12 @@ class LeasedBatches:
         learner: A started learner.
         num_examples: Size of the data set.
         rule: Chooses the examples that share a batch.
+        example_tokens: What an example counts for in the budget, or 0 if that varies. By default, the steps show it.
     """
 
-    def __init__(self, learner: Learner, num_examples: int, rule: BatchRule) -> None:
+    def __init__(
+        self, learner: Learner, num_examples: int, rule: BatchRule, *, example_tokens: Fraction | None = None
+    ) -> None:
         self._learner = learner
         self._rule = rule
         self._order = order = ExampleSampler(num_examples, 1, list, seed=learner.record.seed)
@@ -89,12 +100,12 @@ class LeasedBatches:
             pass_length=order.slots_per_pass,
             num_spare_max=int(SPARE_FRACTION_MAX * order.num_shards),
         )
-        self._counter = _EpochCounter(learner, num_examples)
+        self._counter = _EpochCounter(learner, num_examples, example_tokens)
         self._drawn: deque[list[list[Slot]]] = deque()
         """Each undelivered batch, by rank."""
         self._delivered: list[Slot] = []
         self._step_examples = 1
-        self._own_key = f"{learner.name} {learner.num_steps} {learner.merged_progress}"
+        self._own_key = f"{learner.name} {learner.num_steps} {learner._session.view.merged_progress}"  # noqa: SLF001
         self._own_position = 0
         self._is_compared = False
         self._awaited: tuple[DataLoader[Any], dict[str, str]] | None = None
@@ -108,7 +119,7 @@ class LeasedBatches:
             self._awaited = loader, sample_data(loader)  # on every rank, so that an unreadable row fails them all
             learner._offer_sample(self._awaited[1])  # noqa: SLF001
             learner.request_shards(len(learner.shards), total=self._order.num_shards)
-            self._await_answer()
+            await_answer(self._learner)
         self._check_data()
 
     def _check_data(self) -> None:
@@ -130,20 +141,25 @@ class LeasedBatches:
         It may wait for the broker's answer, but never for a peer. If the broker is unreachable or has no unread shard,
         the batch is filled from the learner's own permutation of all examples.
         """
-        rank, num_ranks = self._learner.data_rank, self._learner.data_world_size
-        if self._rule.is_per_rank:
-            batches = [self._draw(batch_size) for _ in range(num_ranks)]
-        else:
-            slots = self._draw(batch_size * num_ranks)
-            batches = [slots[first::num_ranks] for first in range(num_ranks)]
-        self._drawn.append(batches)
-        return [self._index(slot) for slot in batches[rank]]
+        num_ranks = self._learner.data_world_size
+        if not self._rule.is_per_rank:
+            return self.draw_dealt(batch_size * num_ranks)
+        self._drawn.append([self._draw(batch_size) for _ in range(num_ranks)])
+        return [self._index(slot) for slot in self._drawn[-1][self._learner.data_rank]]
+
+    def draw_dealt(self, count: int) -> list[int]:
+        """Return this rank's part of `count` indices. It waits as `draw` does."""
+        self._deal(count)
+        return [self._index(slot) for slot in self._drawn[-1][self._learner.data_rank]]
 
     def draw_shared(self, count: int) -> list[int]:
         """Return the same `count` indices on all ranks. It waits as `draw` does."""
+        return [self._index(slot) for slot in self._deal(count)]
+
+    def _deal(self, count: int) -> list[Slot]:
         slots, num_ranks = self._draw(count), self._learner.data_world_size
         self._drawn.append([slots[first::num_ranks] for first in range(num_ranks)])
-        return [self._index(slot) for slot in slots]
+        return slots
 
     def _draw(self, count: int) -> list[Slot]:
         rule, held = self._rule, self._held
@@ -187,14 +203,18 @@ class LeasedBatches:
                 self._learner.count_repeats(num_repeated, self._counter.tokens_of(num_repeated))
         self._step_examples = len(trained) or self._step_examples
         record = self._learner.record
-        # A deterministic run has no peer to wait for, and repeats are best taken from the next epoch.
-        is_limited = not (record.sync.is_deterministic or self._leases.is_repeating)
-        self._leases.limit_epochs(self._counter.epochs if is_limited else None, record.budget)
+        self._limit_epochs()
         if (workload := self._learner.workload) is not None and not record.sync.is_deterministic:
             self._rule.num_learners = 1 + workload.num_peers
         self._exchange(self._rule.num_wanted(self._held, STEPS_AHEAD * len(trained)))
         if record.sync.is_deterministic:
-            self._await_answer()
+            await_answer(self._learner)
+
+    def _limit_epochs(self) -> None:
+        record = self._learner.record
+        # A deterministic run has no peer to wait for, and repeats are best taken from the next epoch.
+        is_limited = not (record.sync.is_deterministic or self._leases.is_repeating)
+        self._leases.limit_epochs(self._counter.epochs if is_limited else None, record.budget)
 
     def await_data(self) -> None:
         """Between two steps, submit the work and wait while other learners hold all that is left of the last epoch.
@@ -211,7 +231,7 @@ class LeasedBatches:
             if self._unspent():
                 return
             if leases.is_asking:
-                self._await_answer()
+                await_answer(self._learner)
                 continue
             leases.check_for_lost_work()
             leases.is_repeating |= stall.is_stalled(now)
@@ -229,11 +249,11 @@ class LeasedBatches:
         before = set(self._held.unread())
         if self._leases.is_asking:
             self._leases.note_wait()
-            self._await_answer()
+            await_answer(self._learner)
             self._leases.adopt()
         if before.issuperset(self._held.unread()):
             self._exchange(num_examples)
-            self._await_answer()
+            await_answer(self._learner)
             self._leases.adopt()
         return not before.issuperset(self._held.unread())
 
@@ -256,12 +276,6 @@ class LeasedBatches:
         num_missing = num_examples - sum(len(lease.undrawn) for lease in self._unspent())
         num_more = max(0, math.ceil(num_missing / (self._order.num_examples // total)) + self._leases.num_spare)
         self._leases.request(min(total, num_kept + num_more), now)
-
-    def _await_answer(self) -> None:
-        learner = self._learner
-        while learner.is_awaiting_shards and learner.is_connected and not learner.stop_requested:
-            time.sleep(POLL_SECONDS)
-            learner.poll()
 
     def _index(self, slot: Slot) -> int:
         lease, cursor = slot

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import ShardGroup
-from isles.workers.integrations.leased_batches import POLL_SECONDS
+from isles.workers.integrations.leased_batches import await_answer
 from isles.workers.integrations.stream_shards import Example, SourceShards, StreamSource
 from isles.workers.learner import Learner
 from isles.workers.learner.leases import ASK_SHARDS_SECONDS, ShardLeases
@@ -70,7 +70,7 @@ class LeasedStream:
         self._spare_number: int = learner.broadcast(learner.data_seed)
         self._has_warned = False
         self._untrained: list[Example] = []
-        self._num_drawn = self._num_delivered = 0
+        self._num_drawn = self.num_delivered = 0
 
     def read_ahead(self, count: int) -> None:
         """Read until `count` examples await training."""
@@ -98,18 +98,18 @@ class LeasedStream:
 
     def rewind(self) -> None:
         """Draw the undelivered examples again, because the loader discarded them."""
-        self._num_drawn = self._num_delivered
+        self._num_drawn = self.num_delivered
 
     def deliver(self, count: int) -> None:
         """Record that the ranks together have received the next `count` examples."""
-        self._num_delivered += count
+        self.num_delivered += count
 
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
         """Call `Learner.step` with the cursors after the delivered examples."""
         held = {lease for source in self._held.sources for lease in source.leases.values()}
-        cursors = {one.lease.shard: one.cursor for one in self._untrained[: self._num_delivered] if one.lease in held}
-        del self._untrained[: self._num_delivered]
-        self._num_drawn, self._num_delivered = max(0, self._num_drawn - self._num_delivered), 0
+        cursors = {one.lease.shard: one.cursor for one in self._untrained[: self.num_delivered] if one.lease in held}
+        del self._untrained[: self.num_delivered]
+        self._num_drawn, self.num_delivered = max(0, self._num_drawn - self.num_delivered), 0
         self._learner.step(tokens, cursors, metrics=metrics)
 
     def _next_source(self) -> SourceShards:
@@ -135,16 +135,10 @@ class LeasedStream:
 
     def _exchange_now(self) -> None:
         """Exchange shards and wait for the answer, so that its timing does not decide the order of the examples."""
-        self._await_answer()
+        await_answer(self._learner)
         self._exchange()
-        self._await_answer()
+        await_answer(self._learner)
         self._leases.adopt()
-
-    def _await_answer(self) -> None:
-        learner = self._learner
-        while learner.is_awaiting_shards and learner.is_connected and not learner.stop_requested:
-            time.sleep(POLL_SECONDS)
-            learner.poll()
 
     def _refill(self, source: SourceShards) -> None:
         """Give a source something to read. Training goes on when the broker is unreachable or has no shard."""

@@ -48,7 +48,9 @@ def rule_for(batch_sampler: Any, num_examples: int) -> BatchRule:
     if is_from("transformers", "LengthGroupedSampler", sampler):
         _check_reads_once(sampler, len(sampler), num_examples)
         return SimilarLengths(sampler.lengths, sampler.batch_size, is_padded=batch_sampler.drop_last)
-    is_usual = type(sampler) in {RandomSampler, SequentialSampler, DistributedSampler}
+    is_usual = type(sampler).__iter__ in {
+        one.__iter__ for one in (RandomSampler, SequentialSampler, DistributedSampler)
+    }
     if not (is_usual or is_from("accelerate", "SeedableRandomSampler", sampler)):
         raise UnknownSamplerError(type(sampler).__name__)
     source: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
@@ -14,9 +13,9 @@ from torch.utils.data import DataLoader
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run.features import PRIVATE_SITES
-from isles.proto.run.record import STREAM_SOURCES, Budget, RunRecord, Scalar
+from isles.proto.run.record import Budget, RunRecord
 from isles.proto.run.script_differences import LENGTH
-from isles.proto.runtime.advice import advised
+from isles.workers.integrations.data_settings import check_same_data, data_settings, is_legacy
 from isles.workers.integrations.epoch_sampler import EpochSampler
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.leased_stream import LeasedStream
@@ -28,12 +27,12 @@ from isles.workers.integrations.loaders import (
     mean_tokens,
     with_batches,
 )
+from isles.workers.integrations.loops.learner import Learner
 from isles.workers.integrations.output_folders import FolderClaim
+from isles.workers.integrations.run_end import is_over, leave_run, wait_at_budget
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.site_validation import CallbackValidation
-from isles.workers.integrations.stream_files import RULES
-from isles.workers.learner import Learner
 from isles.workers.learner.environment import default_budget
 from isles.workers.learner.loader_signals import shield_spawned_workers
 from isles.workers.learner.loop.generators import ScriptGenerators
@@ -41,11 +40,8 @@ from isles.workers.learner.loop.run_schedule import RunSchedule
 from isles.workers.learner.loop.schedulers import restore_rates
 from isles.workers.learner.optimizers.inner import as_optimizers
 from isles.workers.learner.seeding import script_seed
-from isles.workers.learner.session.last_work import await_last_work
 
 # Keys of the run record's task settings.
-NUM_EXAMPLES: Final = "script_examples"
-STREAM_LAYOUT: Final = "script_stream"
 EXAMPLE_TOKENS: Final = "script_tokens_per_example"
 START_FRACTION: Final = "script_start_fraction"
 
@@ -79,7 +75,7 @@ class _ScriptLearner(Learner):
             raise ConfigError(refusal)
 
     def _await_peers(self) -> None:
-        """Do nothing: the session calls `await_last_work` between its steps."""
+        """Do nothing: the session calls `wait_at_budget` between its steps."""
 
     def _wanted_budget(self, own: Budget, record: RunRecord, /) -> Budget:
         settings, first = record.task_settings, (*record.past_budgets, record.budget)[0]
@@ -122,8 +118,6 @@ class FrameworkSession:
         self._read_signal = read_signal
         if script.world_size > 1:
             options.setdefault("process_group", distributed.group.WORLD)
-        default_timeout = inspect.signature(Learner).parameters["drain_timeout_seconds"].default
-        self._timeout_seconds: float = options.get("drain_timeout_seconds", default_timeout)
         self._process_group = options.get("process_group")
         learner = _ScriptLearner(script.model, script.optimizer, **options)
         learner.script_examples = script.work_in(script.num_steps) if is_derived else 0
@@ -221,28 +215,13 @@ class FrameworkSession:
         learner = self.learner
         try:
             self.validation.end()
-            is_ending = learner.budget_reached and not is_stalled and not learner.stop_requested
-            if is_ending:
-                self.holds_final_weights = learner.load_final_weights()  # logs a warning if it cannot
-            else:
-                learner.drain(0.0 if is_stalled and not learner.is_connected else None)  # an upload may be under way
+            self.holds_final_weights = leave_run(learner, is_stalled=is_stalled)
             self.stop_signal = learner._shared_signal(self._read_signal())  # noqa: SLF001 - it may come in that wait
         finally:
             self._stop_training()
             awaits_last_evaluation = self.holds_final_weights and self._can_validate
             if not awaits_last_evaluation or self.stop_signal:
                 self.close()
-        if not is_ending and not learner.stop_requested:
-            remedy = "Other workers, or another start of this script, can finish the run"
-            if learner.record.rollbacks:
-                remedy += ". A rollback does not restore the trainer's own step count, so start without its checkpoint"
-            if learner.is_finished:
-                remedy = f"{advised('export')} writes that one"
-            warnings.warn(
-                f"Worker {learner.name} left with {learner.merged_progress:.1%} of the run merged, so its model is "
-                f"not the final one. {remedy}.",
-                stacklevel=2,
-            )
 
     def close(self) -> None:
         """Leave without submitting work. Idempotent, and not collective."""
@@ -267,14 +246,14 @@ class FrameworkSession:
 
     def _divide(self, data: ScriptData | ScriptStream) -> None:
         learner = self.learner
-        _check_same_data(data, learner.record)
+        check_same_data(data, learner.record)
         if data.num_ranks != learner.data_world_size:
             raise UsageError(
                 f"The framework divides batches among {data.num_ranks} ranks, but the worker has "
                 f"{learner.data_world_size} data-parallel ranks. Use DDP or FSDP2 with the framework's default sampler."
             )
         if isinstance(data, ScriptStream):
-            self._stream = LeasedStream(learner, data.divided.files(is_legacy=_is_legacy(learner.record)))
+            self._stream = LeasedStream(learner, data.divided.files(is_legacy=is_legacy(learner.record)))
             self.loader = data.leased_loader(self._stream, learner.data_rank)
             self._read_ahead()
             return
@@ -295,16 +274,10 @@ class FrameworkSession:
         learner = self.learner
         if self._leased is not None:
             self._leased.await_data()
-        if not await_last_work(
-            learner,
-            learner.flush,
-            is_over=lambda: learner.is_finished or learner.stop_requested,
-            read_time=lambda: learner.broadcast(time.monotonic()),
-            timeout_seconds=self._timeout_seconds,
-        ):
+        if not wait_at_budget(learner):
             self.leave(is_stalled=True)
             return
-        if learner.is_finished or learner.stop_requested:
+        if is_over(learner):
             self.leave()
         elif self._schedule is not None:
             self._schedule.follow(step_min)
@@ -313,37 +286,10 @@ class FrameworkSession:
         return self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))
 
 
-def _is_legacy(record: RunRecord) -> bool:
-    """Return whether a stream's cursors mean what they did in release 0.5."""
-    return RULES not in str(record.task_settings.get(STREAM_LAYOUT))
-
-
-def _check_same_data(data: ScriptData | ScriptStream, record: RunRecord) -> None:
-    """Raise UsageError if the run's cursors count the examples of another data set."""
-    settings = record.task_settings
-    own = (
-        data.divided.layout(is_legacy=_is_legacy(record))
-        if isinstance(data, ScriptStream)
-        else dataset_size(data.loader)
-    )
-    if (expected := settings.get(STREAM_LAYOUT, settings.get(NUM_EXAMPLES, own))) != own:
-        found, seed = (own, " and shuffle seed") if isinstance(own, str) else (f"{own} examples", "")
-        raise UsageError(
-            f"The training set has {found}, but that of run {record.run} has {expected}. Give all workers the same "
-            f"data set{seed}, or pass private_data=True to the callback."
-        )
-
-
 def _with_new_run(script: Script, options: Mapping[str, Any], count_tokens: TokenCounter) -> dict[str, Any]:
     """Add the budget and task settings that apply if this learner starts the run."""
     data, done, total = script.data, script.work_in(script.first_step), script.work_in(script.num_steps)
-    settings: dict[str, Scalar] = dict(options.get("task_settings") or {})
-    if isinstance(data, ScriptStream):
-        settings[STREAM_LAYOUT] = data.divided.layout()
-        if data.divided.num_sources > 1:
-            settings[STREAM_SOURCES] = data.divided.num_sources
-    elif data is not None:
-        settings[NUM_EXAMPLES] = dataset_size(data.loader)
+    settings = {**(options.get("task_settings") or {}), **({} if data is None else data_settings(data))}
     if done and total:
         settings[START_FRACTION] = min(1.0, done / total)
     budget = options["budget"] if "budget" in options else default_budget()

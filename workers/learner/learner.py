@@ -1,11 +1,13 @@
 """Connect a PyTorch training loop to an isles run.
 
-Call `Learner.step` after each optimizer step; synchronisation runs in the background. A step costs one subtraction when
-a version has arrived, and one fragment copy to the host if no other thread can make it. During an outage, training
-continues for up to a fifth of the run, and the work is submitted later.
+Loop over `Learner.steps` or `Learner.epochs`, or call `Learner.step` after each optimizer step. Synchronisation runs in
+the background. A step costs its checks, one subtraction when a version has arrived, and one fragment copy to the host
+if no other thread can make it. During an outage, training continues for up to a fifth of the run, and the work is
+submitted later.
 
 `Learner` holds the public API and its documentation. It passes each call on to a session: `session.local` in a single
-process, or `session.ranks` if several ranks train the model.
+process, or `session.ranks` if several ranks train the model. `isles.Learner` is a subclass that adds the two loops,
+in `isles.workers.integrations.loops.learner`, since they are built on the callbacks' leases.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ from isles.workers.learner.identity import learner_seed, new_incarnation
 from isles.workers.learner.loader_signals import protect_loader_workers
 from isles.workers.learner.loop.generators import ScriptGenerators
 from isles.workers.learner.loop.loader_hooks import LoaderHooks
+from isles.workers.learner.loop.own_counts import OwnCounts
 from isles.workers.learner.loop.own_schedule import OwnSchedule
 from isles.workers.learner.loop.signals import DeferredSignals, close_gate, is_stop_due, stop_after_error, stop_loops
 from isles.workers.learner.loop.step_gate import StepGate
@@ -79,7 +82,8 @@ from isles.workers.learner.tensors.local_tensors import find_local_tensors
 class Learner:
     """Synchronises a PyTorch model with the other workers of a run, in the background.
 
-    The constructor starts nothing. Entering the `with` block joins the run; leaving it submits the remaining work.
+    The constructor starts nothing. `steps` and `epochs` join the run, and end it with the final weights. A loop that
+    calls `step` itself goes into a `with` block instead: entering it joins, and leaving it submits the remaining work.
     Arguments that default to `FROM_ENV` are read from the variables of `isles worker`. An explicit argument wins,
     even if it is None, and an empty variable counts as unset.
 
@@ -107,16 +111,13 @@ class Learner:
     The errors that its methods raise are in `isles.proto.errors`. All are subclasses of `isles.IslesError`.
 
     Example:
-        With `ISLES_WORKER__BROKER=tcp://host:7700` and `ISLES_RUN__TOKENS=10M`:
+        Under `isles up`, or with `ISLES_WORKER__BROKER=tcp://host:7700`:
 
-            with Learner(model, optimizer) as learner:
-                while not learner.budget_reached:
-                    batch = next(batches)
-                    loss(model, batch).backward()
-                    optimizer.step()
-                    optimizer.zero_grad()
-                    learner.step(tokens=batch.numel())
-                learner.load_final_weights()
+            learner = Learner(model, optimizer)
+            for step in learner.steps(10_000):
+                loss(model, next(batches)).backward()
+                optimizer.step()
+                optimizer.zero_grad()
 
     Args:
         model: The model to train, already on its device.
@@ -124,8 +125,9 @@ class Learner:
         scheduler: The script's torch scheduler, or a list of all of them. The worker steps it by the run's progress,
             and the script's own `scheduler.step()` has no effect. `ReduceLROnPlateau` is left to the script.
         scheduler_steps: The length of the whole training in the scheduler's unit, steps or epochs, such as its `T_max`
-            or `num_training_steps`. A list has one number for each scheduler. `"own"` leaves all schedulers to the
-            script, which has sized them for this worker's own steps, or derives them from `progress`.
+            or `num_training_steps`. A list has one number for each scheduler. `steps` and `epochs` need none: there,
+            the unit follows from where the script calls `scheduler.step()`. `"own"` leaves the rate to the script,
+            unchecked, as for a schedule that is sized for this worker's own steps.
         local_tensors: Names or shell-style patterns of modules, parameters and buffers that never leave this worker,
             such as `["head", "*.norm"]`. They train with `optimizer`, may differ in shape between workers, and are
             saved only in `checkpoint_dir`. Pass None for that if the script saves them itself, with `state_dict`. All
@@ -145,8 +147,8 @@ class Learner:
         run: Run name. Defaults to `ISLES_RUN__ID`. If empty, the worker joins the broker's run, or names a new one
             `main`.
         sync: Sync settings of a new run. Defaults to the `ISLES_SYNC__*` variables, or else automatic ones.
-        budget: Length of a new run. Defaults to `ISLES_RUN__TOKENS` or `ISLES_RUN__ROUNDS`. Without a budget, the
-            worker waits for another one to start the run.
+        budget: Length of a new run. Defaults to `ISLES_RUN__TOKENS` or `ISLES_RUN__ROUNDS`. `steps` and `epochs`
+            set it themselves. Otherwise a worker without a budget waits for another one to start the run.
         seed: Seed to record for a new run. Defaults to `ISLES_RUN__SEED`, or else 1.
         num_shards: Number of data shards to request on joining. See `shards`.
         private_data: Each site trains on its own data. A new run then weighs sites by `num_examples`, whatever their
@@ -190,6 +192,8 @@ class Learner:
 
     _is_own_loop = True
     """False for the callbacks and the built-in trainer, which see to generators, schedulers and signals themselves."""
+    _calls_step = True
+    """Whether the script calls `step`. False once it has begun `steps` or `epochs`."""
 
     def __init__(
         self,
@@ -287,6 +291,18 @@ class Learner:
             private_data=private_data,
             corpus_digest=corpus_digest,
         )
+        self._new_run = partial(
+            resolve_new_run,
+            run,
+            sync,
+            Budget(tokens=1),
+            seed,
+            task,
+            task_settings,
+            corpus_digest,
+            private_data=private_data,
+        )
+        """For a loop, which brings the budget."""
         self._local = LocalSession(self._options)
         self._session: LearnerSession = self._local
         """Replaced by a `RankSession` around `_local` if the model turns out to have other ranks."""
@@ -352,6 +368,7 @@ class Learner:
             checkpoint.
         """
         self._check_not_validating()
+        self._check_length()
         self._stop_hooks()
         is_settled = self._session.drain(timeout_seconds)
         self._exit_if_signalled()
@@ -380,6 +397,7 @@ class Learner:
                     f"Worker {session.label} has already left the run. Call load_final_weights inside the `with` "
                     "block, instead of drain."
                 )
+            self._check_length()
             self._stop_hooks()
             session.drain(timeout_seconds, is_final_wanted=True)
             self._exit_if_signalled()
@@ -613,11 +631,13 @@ class Learner:
         deterministic runs and with a budget in rounds. Once the budget is lowered, it is only the position in the
         learning-rate schedule: it does not jump, and rises faster to reach 1 at the new budget.
         """
+        self._schedule.is_progress_read = self._schedule.is_end_read = True
         return self._session.view.progress
 
     @property
     def merged_progress(self) -> float:
         """The fraction of the budget that is in the versions held, in [0, 1]."""
+        self._schedule.is_progress_read = self._schedule.is_end_read = True
         return self._session.view.merged_progress
 
     @property
@@ -628,6 +648,7 @@ class Learner:
         unmerged work of others. It is also true once this site has spent its `privacy` budget, and after an early stop.
         The first read after a `step` may leave out work that the others have reported since.
         """
+        self._schedule.is_end_read = True
         return self._session.ends_loop()
 
     @property
@@ -636,7 +657,8 @@ class Learner:
 
         Early stopping ends it, and so does every site having spent its privacy budget.
         """
-        return self.merged_progress >= 1.0 or self._session.view.is_cut_short
+        self._schedule.is_end_read, view = True, self._session.view
+        return view.merged_progress >= 1.0 or view.is_cut_short
 
     @property
     def is_validation_due(self) -> bool:
@@ -644,10 +666,21 @@ class Learner:
 
         It becomes true at the start, after each quarter of the budget, and in between as often as 5% of the time
         allows. With patience or `--save-best`, it also does so after each epoch or tenth of the budget.
-        It is false while another worker validates for the run or, with private data, for this site.
+        It is false while another worker validates for the run or, with private data, for this site. With a
+        `ReduceLROnPlateau` on the optimizer, all workers validate.
         """
+        if self._is_own_loop and self._local.is_started:
+            self._running.validation.is_for_all = self._schedule.has_plateau
         self._options.asks_for_validation = not self._options.private_data
         return self._session.view.is_validation_due
+
+    @property
+    def best_loss(self) -> float:
+        """The lowest `loss` of all workers' earlier validations, or infinity. With private data, only this worker's.
+
+        Compare a new loss with it inside `validation`, so that a worse model does not replace a saved one.
+        """
+        return self._session.view.best_loss
 
     @property
     def stop_requested(self) -> bool:
@@ -759,6 +792,16 @@ class Learner:
 
     # -------------------------------------------------------------------------------------------------------- internals
 
+    @property
+    def _work_done(self) -> float:
+        return self._session.view.work_done
+
+    def _check_length(self) -> None:
+        session = self._session
+        is_own_end = session.is_started and not (session.has_left or session.stop_requested)
+        if is_own_end and self._calls_step and self.record.has_strict_checks:
+            self._schedule.check_length()
+
     def _await_peers(self) -> None:
         """See `LearnerSession.await_peers`. Call it on all ranks."""
         self._session.await_peers()
@@ -818,6 +861,11 @@ class Learner:
         if self._options.privacy is None:  # whose guard keeps the generators secret
             self._reseed()
         self._schedule.start(self)
+        if self._calls_step and self.record.has_strict_checks:
+            options = self._options
+            self._checks.add(
+                OwnCounts(lambda: self._session.view, self._schedule, options.optimizers[0], options.clock)
+            )
         self._signals.install()
 
     def _reseed(self) -> None:

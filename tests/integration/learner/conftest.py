@@ -250,3 +250,13 @@ def make_cluster(tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
     yield make
     for cluster in clusters:
         cluster.close()
+
+
+@pytest.fixture
+def loop_cluster(make_cluster: Callable[..., Cluster]) -> Iterator[Cluster]:
+    """A cluster that closes its `learners`, which stay connected after a loop in order to validate."""
+    cluster = make_cluster()
+    cluster.learners = []
+    yield cluster
+    for learner in cluster.learners:
+        learner.close()

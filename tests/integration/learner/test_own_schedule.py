@@ -115,7 +115,14 @@ def test_a_plateau_scheduler_and_the_traces_of_an_earlier_one_are_not_refused(ma
         assert script.train(2, learner) == [0.025, 0.025]
 
 
-@pytest.mark.parametrize("steps", [None, 0, 2.5, "all", [1, 2]])
+def test_a_loop_around_step_needs_the_number_of_steps(cluster):
+    script = Script()
+    with pytest.raises(ConfigError, match="needs scheduler_steps"):
+        script.learner(cluster, scheduler=script.schedulers[0]).start()
+    assert not cluster.status().run
+
+
+@pytest.mark.parametrize("steps", [0, 2.5, "all", [1, 2]])
 def test_an_invalid_number_of_steps_is_refused(cluster, steps):
     script = Script()
     with pytest.raises(ConfigError, match=r"scheduler_steps = .* is invalid"):

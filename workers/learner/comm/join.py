@@ -24,6 +24,7 @@ from isles.proto.errors import (
     ManifestError,
     ManifestMismatchError,
     RefusedError,
+    ScriptError,
     UnreachableError,
 )
 from isles.proto.messages import (
@@ -203,6 +204,8 @@ class Joiner:
         self._check_machine(manifest, new_run.sync)
         if not check_new_run(new_run, manifest, self._ask, self._log):
             return ""
+        if new_run.refusal:
+            raise ScriptError(new_run.refusal)
         new_run, count = new_run.with_sketches(self._tensors, manifest), len(manifest.fragments)
         self._progress = JoinProgress("uploading the parameters", count, traffic, self._clock, self._progress_log)
         try:
@@ -283,7 +286,7 @@ class Joiner:
             raise UnreachableError(
                 f"The broker at {self._address} has no run yet, and no worker started one within "
                 f"{self._timeout_seconds:g} s. Give this worker a budget (budget= or ISLES_RUN__TOKENS), or start one "
-                "that has a budget."
+                "that has a budget. learner.steps and learner.epochs bring their own, and need no `with` block."
             )
 
     def _wait_until(self, is_wanted: Callable[[ClientEvent], bool], what: str) -> ClientEvent:

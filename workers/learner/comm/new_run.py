@@ -36,6 +36,8 @@ class NewRun:
     fingerprints: dict[str, str] = field(default_factory=dict)
     frozen_sketches: str = ""
     token_unit: TokenUnit = "tokens"
+    refusal: str = ""
+    """Why this worker may only join a run, and not start one."""
 
     def with_sketches(self, tensors: ModelTensors, manifest: Manifest) -> NewRun:
         """Admit the frozen weights in other types too. The built-in tasks load them in one type everywhere."""

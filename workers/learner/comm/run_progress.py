@@ -79,6 +79,11 @@ class RunProgress:
         return self.record.progress(tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed)
 
     @property
+    def work_done(self) -> float:
+        """All workers' work in the budget's unit, merged or not. Unlike `progress`, it falls when some is lost."""
+        return self._estimate() * self._record.budget.amount
+
+    @property
     def stretch(self) -> int | None:
         """The whole stretches that are merged, or None unless the run looks for its best model."""
         state, session = self._comm_thread.watch.state, self._session

@@ -5,13 +5,20 @@ from __future__ import annotations
 import copy
 import inspect
 import warnings
+from collections.abc import Callable
 from contextlib import nullcontext
 from statistics import fmean
 from typing import Any, Final
 
 from torch import Tensor
 from torch.optim import SGD, Optimizer
-from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingWarmRestarts, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import (
+    ChainedScheduler,
+    CosineAnnealingWarmRestarts,
+    LRScheduler,
+    ReduceLROnPlateau,
+    SequentialLR,
+)
 
 from isles.proto.errors import UsageError
 from isles.proto.run.script_differences import DECAY, WARMUP
@@ -60,6 +67,9 @@ class DrivenScheduler:
         self._scheduler = scheduler
         self._class = type(scheduler)
         self._period = period
+        self.num_calls = 0
+        self.is_fractional = False
+        """How often the script has called `step`, and whether with a fractional epoch."""
         restore_rates(scheduler.optimizer)
         self._position: int = (
             scheduler.state_dict()["_schedulers"][0]["last_epoch"]
@@ -70,6 +80,11 @@ class DrivenScheduler:
             {key: copy.deepcopy(group[key]) for key in SCHEDULED_KEYS if key in group}
             for group in scheduler.optimizer.param_groups
         ]
+
+    @property
+    def position(self) -> int:
+        """The steps that the scheduler has taken."""
+        return self._position
 
     @property
     def has_stepped(self) -> bool:
@@ -102,15 +117,27 @@ class DrivenScheduler:
             found[DECAY] = f"{first:.2f} and {second:.2f} of the peak"
         return found
 
-    def attach(self) -> None:
-        """Disable the script's calls of `step`, except in a saved copy. Call it after the learner has started."""
+    def attach(self, on_call: Callable[..., None] | None = None) -> None:
+        """Pass the script's calls of `step` to `on_call`, except in a saved copy. Call it after the learner's start."""
         # The learner's checkpoint restores a later rate, and many schedulers compute each rate from the last.
         restore_rates(self._scheduler.optimizer)
         _set_groups(self._scheduler, self._groups)
         # An instance attribute would end up in the scheduler's state_dict, and so in the framework's checkpoints.
         own = self._class
-        members = {"step": lambda *_, **__: None, "__reduce_ex__": lambda one, _: (object.__new__, (own,), vars(one))}
+        members = {
+            "step": staticmethod(on_call or self._note_call),
+            "__reduce_ex__": lambda one, _: (object.__new__, (own,), vars(one)),
+        }
         self._scheduler.__class__ = type(own.__name__, (own,), members)
+
+    def _note_call(self, epoch: Any = None, *_: Any, **__: Any) -> None:
+        self.num_calls += 1
+        self.is_fractional |= isinstance(epoch, float)
+
+    def step_to(self, epoch: float | None) -> None:
+        """Call the scheduler's `step` with a position."""
+        with warnings.catch_warnings(action="ignore", category=UserWarning):  # the argument is the script's choice
+            self._class.step(self._scheduler, epoch)  # type: ignore[arg-type]
 
     def advance_to(self, step: int) -> None:
         """Go on to the script's rate after `step` optimizer steps."""
@@ -196,14 +223,14 @@ def _set_value(group: dict[str, Any], key: str, value: Any) -> None:
 
 def _restart(scheduler: LRScheduler, *, keeps_rates: bool = False) -> None:
     """Put a scheduler at step 0. No copy of that state exists if the framework has restored it from a checkpoint."""
-    parts = vars(scheduler).get("_schedulers", ())
+    parts = vars(scheduler).get("_schedulers", [])
     if isinstance(scheduler, ChainedScheduler):  # each part changes the rate that the one before it has set
         for index, part in enumerate(parts):
             _restart(part, keeps_rates=keeps_rates or index > 0)
-    elif parts:  # a SequentialLR, whose first part must have the last word
-        for part in reversed(parts):
+    elif isinstance(scheduler, SequentialLR):  # its constructor undoes the parts' first steps, and chooses one
+        for part in parts:
             _restart(part, keeps_rates=keeps_rates)
-        scheduler.last_epoch = 0
+        SequentialLR.__init__(scheduler, scheduler.optimizer, parts, vars(scheduler)["_milestones"])
     else:
         if not keeps_rates:
             _set_groups(scheduler, [{"lr": rate, "initial_lr": rate} for rate in scheduler.base_lrs])

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from isles.proto.messages import METRIC_VALUE_MAX, METRICS_MAX, Report
+from isles.proto.messages import LOSS_METRIC, METRIC_VALUE_MAX, METRICS_MAX, Report
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import SITE_REPORT_NAME
 from isles.proto.observability.validation_marks import ValidationSchedule
@@ -29,6 +30,10 @@ class SiteValidation:
     def __init__(self, options: Options, executor: SyncExecutor, record: RunRecord, learner: str, log: Logger) -> None:
         self.is_reported = PRIVATE_SITES in record.features or (record.shares_validation and not options.private_data)
         """Whether the run takes this learner's validations."""
+        self.is_for_all = False
+        """Whether every worker needs the results, as for a scheduler that follows them."""
+        self.best_loss = math.inf
+        """The lowest `loss` of this process's validations."""
         self._options = options
         self._executor = executor
         self._comm_thread = executor.comm_thread
@@ -43,7 +48,8 @@ class SiteValidation:
     def is_due(self, progress: RunProgress) -> bool:
         """See `Learner.is_validation_due`."""
         self._schedule.see(progress.merged_progress, self._options.clock.now(), progress.stretch)
-        return self._schedule.is_due and (self._comm_thread.watch.validates_for_site or not self.is_reported)
+        is_own_turn = self._comm_thread.watch.validates_for_site or self.is_for_all or not self.is_reported
+        return self._schedule.is_due and is_own_turn
 
     def begin(self, progress: RunProgress, final_versions: Mapping[int, int] | None) -> None:
         """Swap the newest versions into the model, unless it holds `final_versions`."""
@@ -72,6 +78,7 @@ class SiteValidation:
             for text in problems:
                 self._warn_once("metric.dropped", text)
         means = {name: sum(values) / len(values) for name, values in list(by_name.items())[:METRICS_MAX]}
+        self.best_loss = min(self.best_loss, means.get(LOSS_METRIC, math.inf))
         if metrics := {name: mean if abs(mean) <= METRIC_VALUE_MAX else None for name, mean in means.items()}:
             fields = {"metrics": metrics, "versions": self._versions, "seconds": round(seconds, 3)}
             self._log.info("site.validated", learner=self._learner, **fields)

@@ -75,6 +75,22 @@ class View:
         return self._parts.run_progress.merged_progress
 
     @property
+    def work_done(self) -> float:
+        """See `RunProgress.work_done`. For the loops of `Learner`, as is `step_block`."""
+        return self._parts.run_progress.work_done
+
+    @property
+    def step_block(self) -> tuple[int, dict[str, Any]] | None:
+        """The `serial` of the last request for step numbers that was answered, and the answer's fields."""
+        block = self._parts.comm_thread.step_block
+        return None if block is None else (block[0], block[1].model_dump())
+
+    @property
+    def best_loss(self) -> float:
+        state, own = self._parts.comm_thread.watch.state, self._parts.validation.best_loss
+        return own if state is None or state.best_loss is None else min(own, state.best_loss)
+
+    @property
     def budget_reached(self) -> bool:
         return self._parts.run_progress.budget_reached
 

@@ -1,0 +1,204 @@
+"""`Learner.epochs` and `Learner.share` divide each epoch's rows, and end on the final weights."""
+
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+import torch
+from torch.optim import lr_scheduler as lr
+from torch.utils.data import WeightedRandomSampler
+
+from isles import Budget
+from isles.proto.errors import ScriptError
+from isles.proto.messages import Finish, RaiseBudget
+from support.loop_scripts import Script, are_equal, loader, together
+from support.wait import until
+
+pytestmark = pytest.mark.long
+
+
+def train(script, data, num_epochs, meet=lambda: None):
+    """Return each epoch with its batches, and the model after the last one's."""
+    shared, epochs = script.learner.share(data), []
+    assert len(shared) == len(data)
+    for epoch in script.learner.epochs(num_epochs):
+        epochs.append((epoch, []))
+        for [rows] in shared:
+            meet()
+            script.train(rows)
+            if not script.learner._loop.is_in_last_pass:
+                epochs[-1][1].append(rows.tolist())
+        state = script.state()
+    return epochs, state
+
+
+def rows_by_epoch(results):
+    return Counter((epoch, row) for epochs, _ in results for epoch, batches in epochs for one in batches for row in one)
+
+
+@pytest.mark.parametrize(("num_rows", "batch_size"), [(203, 8), (400, 50)])
+def test_each_epoch_trains_each_row_once_and_all_end_on_the_final_weights(loop_cluster, num_rows, batch_size):
+    scripts = [Script(loop_cluster, name) for name in "abc"]
+    results = together(scripts, lambda script, meet: train(script, loader(num_rows, batch_size), 4, meet))
+    counts = rows_by_epoch(results)
+    assert set(counts.values()) == {1}
+    assert len(counts) >= 4 * (num_rows - 2), "a worker skips a single row that makes no batch"
+    assert all(2 <= len(batch) <= batch_size for epochs, _ in results for _, own in epochs for batch in own)
+    assert all(epochs[-1][0] == 3 and all(own for _, own in epochs[:-1]) for epochs, _ in results)
+    assert are_equal(*(state for _, state in results))
+    assert loop_cluster.status().token_unit == "examples"
+
+
+@pytest.mark.parametrize(
+    ("options", "sizes"),
+    [({}, [8, 7, 2]), ({"drop_last": True}, [8, 8]), ({"num_workers": 1}, [8, 7, 2])],
+    ids=["no single row", "drop_last", "prefetching"],
+)
+def test_a_lone_worker_has_the_batches_of_one_machine(loop_cluster, options, sizes):
+    epochs, _ = train(Script(loop_cluster), loader(17, **options), 3)
+    assert [(epoch, list(map(len, own))) for epoch, own in epochs] == [(epoch, sizes) for epoch in range(3)]
+
+
+def test_one_batch_of_all_rows_trains(loop_cluster):
+    results = together([Script(loop_cluster, name) for name in "ab"], lambda one, _: train(one, loader(20, 64), 10))
+    assert set(rows_by_epoch(results).values()) == {1}
+    assert are_equal(*(state for _, state in results))
+
+
+def test_a_restart_skips_the_finished_epochs_and_makes_up_for_lost_rows(loop_cluster):
+    script = Script(loop_cluster)
+    shared = script.learner.share(loader(80))
+    with suppress(KeyError):
+        for epoch in script.learner.epochs(4):
+            for number, [rows] in enumerate(shared):
+                script.train(rows)
+                if (epoch, number) == (2, 5):
+                    raise KeyError
+    epochs, state = train(Script(loop_cluster), loader(80), 4)
+    assert [epoch for epoch, _ in epochs] == [2, 3]
+    assert loop_cluster.status().progress == 1
+    late, late_state = train(Script(loop_cluster, "late"), loader(80), 4)
+    assert late == [(3, [])]
+    assert are_equal(state, late_state)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [(Finish(), [0, 1, 3]), (RaiseBudget(budget=Budget(tokens=640)), [0, 1, 1, 1, 2, 2, 3, 3])],
+    ids=["finished", "doubled"],
+)
+def test_a_changed_budget_keeps_the_epochs_in_their_range(loop_cluster, change, expected):
+    script, seen = Script(loop_cluster), []
+    learner = script.learner
+    shared = learner.share(loader(80))
+    for epoch in learner.epochs(4):
+        seen.append(epoch)
+        for number, [rows] in enumerate(shared):
+            script.train(rows)
+            if (len(seen), number) == (2, 3):
+                loop_cluster.ask(change)
+                until(lambda: learner.is_finished or learner.record.budget.tokens != 320, "the change")
+    assert seen == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "sampler"),
+    [({}, WeightedRandomSampler([1] * 10 + [0] * 70, 80)), ({"private_data": True}, range(10))],
+    ids=["weighted", "private"],
+)
+def test_batches_that_cannot_be_divided_stay_the_loaders_own(loop_cluster, options, sampler):
+    data = loader(80, 5, sampler=sampler)
+    epochs, _ = train(Script(loop_cluster, **options), data, 3)
+    assert [(epoch, len(own)) for epoch, own in epochs] == [(epoch, len(data)) for epoch in range(3)]
+    assert {row for _, own in epochs for batch in own for row in batch} == set(range(10))
+
+
+def test_a_look_at_a_batch_and_an_evaluation_take_no_rows(loop_cluster):
+    script, trained = Script(loop_cluster), []
+    shared = script.learner.share(loader(40))
+    assert next(iter(shared))[0].tolist() == list(range(8))
+    for _ in script.learner.epochs(2):
+        next(iter(shared))
+        with torch.no_grad():
+            assert len(list(shared)) == 5
+        for [rows] in shared:
+            script.train(rows)
+            trained += rows.tolist()
+        assert len(list(shared)) == 5
+    assert sorted(trained) == sorted(2 * list(range(40)))
+
+
+def test_an_epoch_that_is_cut_short_is_refused(loop_cluster):
+    script = Script(loop_cluster)
+    shared = script.learner.share(loader())
+
+    def run():
+        for _ in script.learner.epochs(3):
+            for [rows] in shared:
+                script.train(rows)
+                break
+
+    with pytest.raises(ScriptError, match="Epoch 0 ended before the end of the shared loader"):
+        run()
+
+
+SCHEDULES = {
+    "each epoch": (lambda one: lr.StepLR(one, 1, 0.5), "after"),
+    "each step": (lambda one: lr.OneCycleLR(one, 0.1, epochs=4, steps_per_epoch=5), "step"),
+    "fractional epochs": (lambda one: lr.CosineAnnealingWarmRestarts(one, 2), "fraction"),
+}
+
+
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_a_schedulers_unit_follows_from_its_calls_also_for_a_late_worker(loop_cluster, name):
+    make, place = SCHEDULES[name]
+
+    def run(script, data, epochs, end=None):
+        numbers = []
+        for epoch in epochs:
+            if epoch == end:
+                break
+            for index, [rows] in enumerate(data):
+                if place == "fraction":
+                    script.scheduler.step(epoch + index / len(data))
+                script.train(rows)
+                numbers += [script.learner.step_number] if hasattr(script, "learner") else []
+                if place == "step":
+                    script.scheduler.step()
+            if place == "after":
+                script.scheduler.step()
+        return numbers
+
+    alone, first, late = Script(scheduler=make), Script(loop_cluster, "a", make), Script(loop_cluster, "b", make)
+    run(alone, loader(38), range(4))
+    with pytest.warns(UserWarning, match="not the final one"):
+        numbers = run(first, first.learner.share(loader(38)), first.learner.epochs(4), 2)
+    first.learner.close()
+    numbers += run(late, late.learner.share(loader(38)), late.learner.epochs(4))
+    assert numbers == [*range(1, 20), 19]
+    assert late.learner.step_number == 20
+    assert first.rates == pytest.approx(alone.rates[:10])
+    assert late.rates[1:-1] == pytest.approx(alone.rates[11:-1])
+
+
+def test_a_prepared_loader_keeps_accelerates_accumulation(loop_cluster):
+    from accelerate import Accelerator
+    from accelerate.state import AcceleratorState, GradientState
+
+    script, accelerator = Script(loop_cluster), Accelerator(cpu=True, gradient_accumulation_steps=2)
+    try:
+        shared, syncs, trained = script.learner.share(accelerator.prepare(loader(40, shuffle=True))), [], []
+        for _ in script.learner.epochs(2):
+            for [rows] in shared:
+                with accelerator.accumulate():
+                    script.backward(rows)
+                    if accelerator.sync_gradients:
+                        script.update()
+                    syncs.append(accelerator.sync_gradients)
+                trained += rows.tolist()
+    finally:
+        AcceleratorState._reset_state(reset_partial_state=True)
+        GradientState._reset_state()
+    assert syncs == 2 * [False, True, False, True, True]
+    assert sorted(trained) == sorted(2 * list(range(40)))
+    assert script.learner.num_steps == 6

@@ -1,0 +1,109 @@
+"""Drive a torch scheduler whose length the script has not stated. Its unit follows from where the script calls it."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from statistics import median_low
+from typing import Any, Final
+
+from isles.proto.errors import ScriptError
+from isles.workers.integrations.loops.passes import RECENT_STEPS
+from isles.workers.learner.loop.own_schedule import LENGTH
+from isles.workers.learner.loop.schedulers import DrivenScheduler, restore_rates
+
+IRREGULAR_STEPS_MIN: Final = 4
+"""Optimizer steps from which the calls can be judged."""
+
+
+@dataclass(frozen=True)
+class Place:
+    """Where a loop is in the run, in the script's own units."""
+
+    step: int
+    """Optimizer steps before the present one."""
+    first_step: int
+    """The same where the script's loop begins, which is above 0 if it resumes from its own checkpoint."""
+    epoch: float | None = None
+    """With the fraction that is done. None in a loop over steps."""
+    epochs_missed: int = 0
+    """Epochs of the run that this process has not been through. Negative if a raised budget has repeated some."""
+    unit: object = None
+    """Changes whenever the numbers may go back for good."""
+
+
+class CalledScheduler:
+    """One such scheduler. Create it before the learner starts, and call `attach` afterwards."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._name = type(scheduler).__name__
+        self._driven = DrivenScheduler(scheduler)
+        self.optimizer = self._driven.optimizer
+        self._total_steps: int | None = getattr(scheduler, "total_steps", None)  # beyond which OneCycleLR fails
+        self._restored = self._driven.position
+        self._place = Place(0, 0)
+        self._is_in_pass = False
+        self._recent: deque[int] = deque(maxlen=RECENT_STEPS)
+        """The calls in each of the last optimizer steps."""
+        self._step_calls = self._epoch_calls = self._calls_per_step = 0
+        self._has_argument = self._is_fractional = False
+        """Whether the script passes a position to `step`, and whether that is a fractional epoch."""
+        self._unit: object = None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the rate may still be that of the script's start, although the run is further."""
+        return not self._recent and self._place.step > self._place.first_step
+
+    def attach(self) -> None:
+        self._driven.attach(self._on_call)
+
+    def detach(self) -> None:
+        self._driven.detach()
+
+    def move_to(self, place: Place) -> None:
+        """Set the rates for the next pass."""
+        restore_rates(self.optimizer)
+        self._place, self._is_in_pass = place, True
+        if self._is_fractional:
+            self._driven.step_to(place.epoch)
+        elif not (self._has_argument or self.is_behind):
+            self._advance()
+
+    def end_batches(self) -> None:
+        """Record that the calls until the next `move_to` come between two epochs."""
+        self._is_in_pass = False
+
+    def end_step(self) -> None:
+        """Record an optimizer step. Raise ScriptError if the script steps the scheduler in only some of them."""
+        self._recent.append(self._step_calls)
+        self._step_calls, self._calls_per_step = 0, median_low(self._recent)
+        if len(self._recent) >= IRREGULAR_STEPS_MIN and any(self._recent) and not self._calls_per_step:
+            raise ScriptError(
+                f"The script steps {self._name} in only some steps, so the other workers would miss those calls. Pass "
+                f"scheduler_steps=N to Learner, where N is {LENGTH}. Join consecutive schedulers in a SequentialLR."
+            )
+
+    def _on_call(self, epoch: Any = None) -> None:
+        place = self._place
+        restore_rates(self.optimizer)
+        if epoch is not None:  # in `epoch + i / len(loader)`, `i` counts only this worker's batches
+            self._has_argument = True
+            self._is_fractional = self._is_in_pass and place.epoch is not None and isinstance(epoch, float)
+            self._driven.step_to(place.epoch if self._is_fractional else epoch)
+            return
+        if self._is_in_pass:
+            self._step_calls += 1
+        else:
+            self._epoch_calls += 1
+        self._advance()
+
+    def _advance(self) -> None:
+        place = self._place
+        per_step = self._calls_per_step or (place.epoch is None and bool(self._recent))
+        target = per_step * (place.step - place.first_step) if per_step else self._epoch_calls + place.epochs_missed
+        target += self._step_calls + (self._restored if place.first_step else 0)
+        unit, self._unit = self._unit, (place.unit, per_step)
+        if unit != self._unit and target < self._driven.position:
+            self._driven.rewind()
+        self._driven.advance_to(min(target, self._total_steps or target))
