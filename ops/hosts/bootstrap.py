@@ -54,7 +54,7 @@ SOURCES_VARIABLE = "${ISLES_SOURCES}"
 PROJECT_VARIABLE = "${ISLES_PROJECT}"
 """The same for the tree in which the worker runs, and from which its editable packages are imported."""
 SITE_VARIABLE = "WORKER_SITE_PACKAGES"
-SITE_HOOK = "import os, site; [site.addsitedir(one) for one in [os.environ.get('{}')] if one]\n".format(SITE_VARIABLE)  # noqa: UP032
+SITE_HOOK = f"import os, site; {SITE_VARIABLE!r} in os.environ and site.addsitedir(os.environ[{SITE_VARIABLE!r}])\n"
 """A `.pth` file with which runs share an environment, and each has its own editable packages."""
 STARTUP_FILES = (".bashrc", ".bash_profile", ".profile", ".zshrc")
 USEFUL_EXPORT = r"(?im)^\s*export\s+((?:HF|PIP|UV)_\w+|(?:https?|all)_proxy|SSL_CERT_FILE|REQUESTS_CA_BUNDLE)="

@@ -1,6 +1,7 @@
 """Hosts as people rent and configure them, through real sshd. The unit tests of `ops/hosts` cover each behaviour."""
 
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -93,3 +94,12 @@ def test_frozen_requirements_are_installed_and_a_wrong_line_is_named(site, tmp_p
     assert "Correct base.txt, line 2." in " ".join(run_script(site, "first", *flags).split())
     (tmp_path / "base.txt").write_text("six==1.16.0")
     assert "1.16.0 local package" in run_script(site, "second", *flags)
+
+    [ready] = host.home.glob(".cache/isles/envs/*/ready")
+    before = ready.stat().st_mtime_ns
+    (tmp_path / "my lab/lab.py").write_text("NAME = 'edited, in ' + __file__")
+    (tmp_path / "my lab/data").symlink_to("/no/such/folder")
+    printed = run_script(site, "third", *flags)
+    assert re.search(r"edited, in \S+/remote-gpu1/tree/.*/my lab/lab\.py", printed)
+    assert "my lab/data leads to /no/such/folder" in printed
+    assert (ready.stat().st_mtime_ns, len(list(host.home.glob(".cache/isles/envs/*/")))) == (before, 1)

@@ -4,6 +4,7 @@ import ast
 import json
 import os
 import shlex
+import subprocess
 import sys
 from dataclasses import asdict
 from pathlib import Path
@@ -129,6 +130,14 @@ def test_runs_share_the_dependencies_of_an_editable_project_and_each_installs_it
     [shared] = fake_host.root.glob("envs/*/user.in")
     assert (shared.read_text(), ["--target" in call for call in calls(fake_host)[2:]]) == ("six", [False, True, True])
     assert (fake_host.root / "runs/b/site/editable.in").read_text() == f"-e file://{fake_host.root}/runs/b/tree/lab"
+
+
+def test_a_shared_environment_finds_the_editable_packages_of_its_worker(tmp_path):
+    for name, text in {"shared/worker.pth": bootstrap.SITE_HOOK, "site/lab.pth": "../src", "src/lab.py": ""}.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(text)
+    command = [sys.executable, "-S", "-c", "import site; site.addsitedir('shared'); import lab"]
+    subprocess.run(command, cwd=tmp_path, env={bootstrap.SITE_VARIABLE: "site"}, check=True)
 
 
 def test_an_environment_goes_once_no_session_and_no_other_host_uses_it(fake_host):
