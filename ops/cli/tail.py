@@ -16,6 +16,7 @@ import click
 
 from isles.ops.cli.options import Duration
 from isles.ops.cli.run_source import open_source, source_parameters
+from isles.ops.processes.foreground import CHECKS
 from isles.ops.tail.backlog import in_time_order
 from isles.ops.tail.ending import Ending
 from isles.ops.tail.inputs import log_files, read_files, read_pipe
@@ -121,12 +122,24 @@ def _read(run: Path | None, broker: str | None, key: Path | None, follow: bool, 
     if run is None and sys.stdin.isatty():
         raise UsageError("Nothing to follow. Name a run folder, pass --broker, or pipe logs into this command.")
     if run is None or str(run) == "-":
-        return in_time_order(read_pipe(sys.stdin.fileno()))
+        return _noting_early_end(in_time_order(read_pipe(sys.stdin.fileno())))
     path = run / "logs" if (run / "logs").is_dir() else run
     if path == run and not log_files(path):
         raise UsageError(f"There are no logs in {run}. Name a run folder of `isles up` or a log file.")
     items = read_files(path, should_follow=follow, since_unix=since_unix)
     return in_time_order(items) if path.is_file() else items
+
+
+def _noting_early_end(items: Iterator[Item]) -> Iterator[Item]:
+    """Say so if the logs end before a run has started, as those of some Compose releases do while `up` prepares."""
+    has_started = False
+    for item in items:
+        if isinstance(item, Record):
+            has_started |= item.process not in CHECKS or item.level == "error"
+        yield item
+    if not has_started:
+        text = "The logs have ended before a run started. If it is still being prepared, repeat this command later."
+        click.echo(text, err=True)
 
 
 def _check_events(patterns: list[str], known: list[str]) -> None:

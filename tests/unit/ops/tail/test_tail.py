@@ -334,3 +334,21 @@ def test_damage_in_a_log_is_never_held_in_memory(tmp_path, damage):
         tracemalloc.stop()
     assert sizes.count(None) == 2 * LOG.count("\n")
     assert any(sizes) == (damage != b"\0")
+
+
+@pytest.mark.parametrize(
+    ("log", "is_noted"),
+    [
+        ("", True),
+        (line(0, "requirements.started", "prepare", process="prepare"), True),
+        (line(0, "process.failed", "prepare", level="error", process="prepare"), False),
+        (LOG, False),
+    ],
+    ids=["empty", "preparing", "refused", "running"],
+)
+def test_logs_that_end_before_the_run_has_started_say_so(tmp_path, monkeypatch, capsys, log, is_noted):
+    (tmp_path / "input").write_text(log)
+    with (tmp_path / "input").open() as file:
+        monkeypatch.setattr("sys.stdin", file)
+        assert run(["tail"]) == 0
+    assert ("before a run started" in capsys.readouterr().err) == is_noted
