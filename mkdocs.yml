@@ -69,6 +69,7 @@ nav:
       - reference/sync-rules.md
       - reference/data.md
       - reference/tensors.md
+      - reference/randomness.md
       - reference/gpus.md
       - reference/ranks.md
       - reference/signals.md

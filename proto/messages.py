@@ -1065,6 +1065,40 @@ class Initialised(Message):
     is_mine: bool
 
 
+SKETCH_ROWS_MAX: Final = 256
+"""Shows nearly every split that holds out 2 % of the rows, in a kilobyte."""
+BATCH_CHECKSUMS_MAX: Final = 16
+"""Room for the fields of a batch."""
+
+
+class RowSketch(Part):
+    """The rows that a script's training loader covers."""
+
+    lowest: Annotated[tuple[Count, ...], Field(max_length=SKETCH_ROWS_MAX, fail_fast=True)]
+    """The lowest 32-bit hashes of the rows."""
+    count: Count
+    positions: Count
+    """A checksum of the rows' positions in the data sets that they were selected from, in any order."""
+
+
+class Draws(Part):
+    """How a worker's own code draws its data. Leased and private data have only `set_order`."""
+
+    batches: Annotated[tuple[Count, ...], Field(max_length=BATCH_CHECKSUMS_MAX, fail_fast=True)] = ()
+    """CRC-32 of the model's inputs in this incarnation's first steps, and of the fields of its loader's batches."""
+    rows: RowSketch | None = None
+    set_order: Count | None = None
+    """Follows from the process's hash seed. Stated only if the code takes the order of a set."""
+
+
+class DrawConflict(Part):
+    """A live worker whose earlier `Draws` cannot go with the receiver's."""
+
+    kind: Literal["batches", "split", "set_order"]
+    """It has the same batches, another split of the same rows, or another hash seed."""
+    learner: Name
+
+
 class Progress(Message):
     """Worker -> broker, every heartbeat: counters since this worker's incarnation began. Renews its leases."""
 
@@ -1092,8 +1126,7 @@ class Progress(Message):
     """The highest learning rate that the worker has used or its scheduler declares, before step scaling."""
     scale_max: NotNegative = 0.0
     """The largest factor of step scaling that the worker's rate and optimizer allow. 0 if unknown."""
-    batches_checksum: Count | None = None
-    """CRC-32 of the inputs of this incarnation's first steps, unless its data is leased or private."""
+    draws: Draws = Draws()
     is_not_finite: bool = False
     """The worker keeps computing NaN or infinity, so its steps yield no work."""
     checkpoint_error: Text = ""
@@ -1140,7 +1173,9 @@ class Alive(Message):
     outage: Annotated[str, Field(max_length=16)] = ""
     """Cause of an outage: no `outer`, too few `learners`, or blocked `transfers`. Empty without an outage."""
     same_batches_as: Text = ""
-    """A live worker that reported the same `batches_checksum` earlier. The receiver must stop."""
+    """The worker of a `draw_conflict` of the kind `batches`."""
+    draw_conflict: DrawConflict | None = None
+    """If set, the receiver must stop."""
 
 
 class Leave(Message):

@@ -87,10 +87,6 @@ class Alerts:
     """Consecutive rounds with only that contributor."""
     _expired: dict[str, tuple[ContributionId, int]] = field(default_factory=dict)
     """Learner -> its last expired contribution and the number of consecutive expiries."""
-    _batches: dict[str, int] = field(default_factory=dict)
-    """Live learner -> the checksum of its first batches."""
-    _copies: set[str] = field(default_factory=set)
-    """The live learners that were told to stop, because they repeat one of those."""
     _scripts: dict[str, Mapping[str, str]] = field(default_factory=dict)
     """Learner -> the fingerprints in its last HELLO."""
     _script_alerts: dict[str, Alert | None] = field(default_factory=dict)
@@ -329,20 +325,6 @@ class Alerts:
         self._expired.pop(learner, None)
         return self._end("learner.outdated", learner, "learner.caught_up", learner=learner)
 
-    def record_batches(self, learner: str, checksum: int | None) -> tuple[str, list[Log]]:
-        """Record the checksum of a learner's first batches. Return any other learner that had it first."""
-        if checksum is None:
-            self._batches.pop(learner, None)
-            self._copies.discard(learner)
-        elif self._batches.get(learner) != checksum:
-            if first := next((name for name, other in self._batches.items() if other == checksum), ""):
-                text = f"Worker {learner} is stopped, because it trains on the same batches as {first}."
-                is_new = learner not in self._copies
-                self._copies.add(learner)
-                return first, [log("warning", "batches.duplicated", learners=[first, learner], text=text)] * is_new
-            self._batches[learner] = checksum
-        return "", []
-
     def record_script(self, learner: str, own: Mapping[str, str], record: RunRecord | None) -> list[Log]:
         """Record the fingerprints in a learner's HELLO, and log how they differ from the run's."""
         if record is None or self._scripts.get(learner) == own:
@@ -388,9 +370,6 @@ class Alerts:
             del self._expired[learner]
             self._active.pop(("learner.outdated", learner), None)
         self._check_scripts(live, unix)
-        for learner in self._batches.keys() - set(live):
-            del self._batches[learner]
-        self._copies &= set(live)
         return [*self._check_disk(disk_free_bytes, unix), *self._check_stored(stored_bytes, unix)]
 
     def _check_disk(self, free: int, unix: float) -> list[Log]:

@@ -273,9 +273,9 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     ended: list[Log] = []
     if session.role == "worker" and message.privacy is not None:
         ended += state.privacy.hear(session.id, message.privacy, is_drained=message.is_drained)
-    same_batches_as = ""
+    draw_conflict = None
     if session.role == "worker" and not session.has_left:
-        same_batches_as, logs = state.alerts.record_batches(session.id, message.batches_checksum)
+        draw_conflict, logs = state.draws.record(session.id, message.draws, lambda: membership.live)
         ended += logs
     ended += state.review_ending() if message.is_drained else []
     ended += renew_plan(state) if is_plan_due else []
@@ -294,7 +294,8 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         waits_first=lead.waits_first,
         outage_steps=0 if state.ending.is_finished else membership.plan.outage_steps.get(session.id),
         outage="transfers" if session.id in membership.blocked else membership.outage,
-        same_batches_as=same_batches_as,
+        same_batches_as=draw_conflict.learner if draw_conflict and draw_conflict.kind == "batches" else "",
+        draw_conflict=draw_conflict,
     )
     return [*reply(arrival, alive), *moved, *ended]
 

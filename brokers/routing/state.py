@@ -27,6 +27,7 @@ from isles.brokers.core.site_reports import SiteReports
 from isles.brokers.core.sites import Sites
 from isles.brokers.core.validations import Validations
 from isles.brokers.monitoring.alerts import Alerts
+from isles.brokers.monitoring.draws import DrawComparison
 from isles.brokers.monitoring.processes import Processes
 from isles.brokers.monitoring.recorder import Recorder
 from isles.brokers.monitoring.refusals import Refusals
@@ -121,6 +122,7 @@ class State:
         self.offers = OfferRates(settings.offers_per_minute_max)
         self.relays = RelayRegistry(self.index, settings.learner_lease_seconds)
         self.alerts = Alerts(settings)
+        self.draws = DrawComparison()
         self.site_reports = SiteReports(self.index)
         with self.index.transaction():
             migrate_store(self.index)

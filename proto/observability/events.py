@@ -102,6 +102,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "site.size_unclear": ("site", "text"),
     "site.alert_ended": ("site", "alert"),
     "batches.duplicated": ("learners", "text"),
+    "data.conflicts": ("learners", "text"),
     "learner.outdated": ("learner", "num_expired", "versions_behind", "text"),
     "learner.caught_up": ("learner",),
     "learner.not_finite": ("learner", "text"),

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, rand
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from isles.proto.errors import SameBatchesError
+from isles.proto.messages import Draws
 from isles.workers.learner import private_names
 from isles.workers.learner.checks.batch_watch import WATCHED_BATCHES
 from support.wait import until
@@ -188,4 +189,4 @@ def test_no_checksum_is_sent_if_the_run_or_the_learner_has_private_data(make_clu
     cluster = make_cluster()
     with cluster.make("a", private_data=is_run_private), cluster.make("b", private_data=not is_run_private) as toy:
         toy.train(STEPS)
-        assert toy.learner._running.own_progress.message().batches_checksum is None
+        assert toy.learner._running.own_progress.message().draws == Draws()

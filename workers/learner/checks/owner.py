@@ -11,13 +11,16 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ManifestError, ScriptError
+from isles.proto.messages import Draws
 from isles.proto.run.record import RunRecord
 from isles.workers.learner.checks.audit import StateAudit
 from isles.workers.learner.checks.batch_watch import BatchWatch
 from isles.workers.learner.checks.check import Check
 from isles.workers.learner.checks.load_watch import LoadWatch
+from isles.workers.learner.checks.loader_watch import LoaderWatch
 from isles.workers.learner.checks.optimizer_watch import OptimizerWatch
 from isles.workers.learner.checks.overflow_watch import OverflowWatch
+from isles.workers.learner.checks.set_order import find_ordered_set, set_order
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
 
@@ -30,7 +33,10 @@ class Checks:
     """Owns the checks of one process. See `Check` for the life cycle. After a refusal, every call repeats it."""
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], local_tensors: Sequence[str]) -> None:
-        self.batches = BatchWatch(model)
+        self.ordered_set = ""
+        """The first line of the user's code that takes the order of a set, if any."""
+        self._batches, self._loader = BatchWatch(model), LoaderWatch()
+        self._set_order: int | None = None
         self.overflow = OverflowWatch(optimizers)
         self._optimizers = optimizers
         self._local_tensors = local_tensors
@@ -66,7 +72,22 @@ class Checks:
         self._audit = StateAudit(tensors, self._optimizers, self._local_tensors, is_strict=record.has_strict_checks)
         self.add(self._loads, self._audit, OptimizerWatch(tensors, self._optimizers), self.overflow)
         if not is_private:
-            self.add(self.batches)
+            self.add(self._batches)
+        if record.has_strict_checks and not (is_private or record.task):
+            self.add(self._loader)
+        if record.has_strict_checks and (line := find_ordered_set(record.task)):
+            self.ordered_set, self._set_order = line, set_order()
+
+    @property
+    def draws(self) -> Draws:
+        """What the broker compares between learners. Any thread may read it."""
+        inputs = () if self._batches.checksum is None else (self._batches.checksum,)
+        return Draws(batches=inputs + self._loader.checksums, rows=self._loader.rows, set_order=self._set_order)
+
+    @property
+    def num_draws(self) -> int:
+        """Grows whenever a step has added to `draws`, and is cheap to read."""
+        return (self._batches.checksum is not None) + len(self._loader.checksums) + (self._loader.rows is not None)
 
     def add(self, *checks: Check) -> None:
         """Start further checks."""

@@ -64,7 +64,7 @@ class OwnProgress:
         self._snapshots = snapshots
         self._reporter = reporter
         self._non_finite = non_finite
-        self._reported_faults: tuple[bool, int | None] = False, None
+        self._reported_faults: tuple[bool, int] = False, 0
         self._seconds_in_step = self._seconds_paced = self._stepped_at = self._report_at_tokens = 0.0
 
     @property
@@ -78,8 +78,8 @@ class OwnProgress:
         return self.tokens >= self._report_at_tokens or self._reported_faults != self._present_faults
 
     @property
-    def _present_faults(self) -> tuple[bool, int | None]:
-        return self._non_finite.is_failing, self._options.checks.batches.checksum
+    def _present_faults(self) -> tuple[bool, int]:
+        return self._non_finite.is_failing, self._options.checks.num_draws
 
     @property
     def has_bad_metrics(self) -> bool:
@@ -149,7 +149,7 @@ class OwnProgress:
             checkpoint_error=self.checkpoint_error,
             examples_repeated=self.examples_repeated,
             tokens_repeated=self.tokens_repeated,
-            batches_checksum=self._options.checks.batches.checksum,
+            draws=self._options.checks.draws,
             privacy=None if self._privacy is None else self._privacy.report(),
         )
 

@@ -1,0 +1,94 @@
+"""Find where a user's code takes the order of a set, which for strings depends on the process's hash seed.
+
+`list(set(labels))` numbers the classes differently in each process. isles gives the processes that it starts one seed.
+Those that are started by hand need it only if their code has such a line, so only they are compared.
+"""
+
+from __future__ import annotations
+
+import ast
+import sys
+import warnings
+import zlib
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+ORDERING_CALLS: Final = ("list", "tuple", "enumerate", "zip", "iter", "map", "join", "extend", "fromkeys")
+ORDER_FREE_CALLS: Final = ("sorted", "sort", "unique", "set", "frozenset", "len", "min", "max", "sum", "any", "all")
+
+
+def set_order() -> int:
+    """Return a number that is equal in processes that order their sets alike."""
+    return zlib.crc32(" ".join({str(number) for number in range(64)}).encode())
+
+
+def find_ordered_set(task: str) -> str:
+    """Return the first such line of the script's or the custom task's loaded modules as `file:line`, if any."""
+    package = task.partition(":")[0].partition(".")[0] if ":" in task else ""
+    is_script = _own_file(sys.modules.get("__main__")) is not None  # and not a program such as `isles worker`
+    for name, module in sorted(sys.modules.copy().items()):
+        top = name.partition(".")[0]
+        is_wanted = top == package or (is_script and top != "isles")
+        if is_wanted and (path := _own_file(module)) and (line := _first_line(path)):
+            return f"{path}:{line}"
+    return ""
+
+
+def ordering_lines(source: str | bytes) -> list[int]:
+    """Return the lines that put a set in order, either directly or by a name that the source assigns one to."""
+    with warnings.catch_warnings(action="ignore"):  # the import has already shown them
+        tree = ast.parse(source)
+    names = {
+        ast.unparse(target)
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Assign | ast.AnnAssign) and _is_set(node.value, set())
+        for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
+    }
+    return sorted({one.lineno for one in _ordered(tree) if _is_set(one, names)})
+
+
+def _own_file(module: object) -> Path | None:
+    """Return a module's source file, unless it belongs to Python or an installed package."""
+    name = getattr(module, "__dict__", {}).get("__file__")  # a lazy module's `__getattr__` would import more
+    if not isinstance(name, str) or not name.endswith(".py") or "-packages" in name:
+        return None
+    return None if Path(name).is_relative_to(Path(ast.__file__).parent) else Path(name)
+
+
+@cache
+def _first_line(path: Path) -> int:
+    try:
+        return min(ordering_lines(path.read_bytes()), default=0)
+    except (OSError, SyntaxError, ValueError, RecursionError):  # the file may have changed since its import
+        return 0
+
+
+def _ordered(node: ast.AST) -> Iterator[ast.expr]:
+    """Yield the expressions that are iterated, except where the order is given up again."""
+    if isinstance(node, ast.SetComp) or _called(node) in ORDER_FREE_CALLS:
+        return
+    if isinstance(node, ast.For | ast.comprehension):
+        yield node.iter
+    elif isinstance(node, ast.Starred):
+        yield node.value
+    elif isinstance(node, ast.Call) and _called(node) in ORDERING_CALLS:
+        yield from node.args
+    for child in ast.iter_child_nodes(node):
+        yield from _ordered(child)
+
+
+def _is_set(node: ast.AST | None, names: set[str]) -> bool:
+    if isinstance(node, ast.BinOp):
+        return _is_set(node.left, names) or _is_set(node.right, names)
+    if isinstance(node, ast.Name | ast.Attribute):
+        return ast.unparse(node) in names
+    if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):  # such as `union`
+        return hasattr(set, node.func.attr) and _is_set(node.func.value, names)
+    return isinstance(node, ast.Set | ast.SetComp) or _called(node) in ("set", "frozenset")
+
+
+def _called(node: ast.AST | None) -> str:
+    function = node.func if isinstance(node, ast.Call) else None
+    return str(getattr(function, "id", None) or getattr(function, "attr", ""))
