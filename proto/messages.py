@@ -891,6 +891,8 @@ class ProcessReport(Part):
     """The last exit code of an abandoned process, or minus the signal that ended it or stopped its supervisor."""
     text: Annotated[str, Field(max_length=PROCESS_TEXT_MAX), KeepsCommands] = ""
     """Why it was abandoned."""
+    is_refused: bool = False
+    """It was abandoned because a check has refused its script."""
     obstacle: Annotated[str, Field(max_length=PROCESS_TEXT_MAX), KeepsCommands] = ""
     """The error, such as an unreachable Hub, for which it is being restarted without limit."""
 

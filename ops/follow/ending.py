@@ -9,7 +9,14 @@ from typing import Final
 
 from isles.ops.follow.outcome import End
 from isles.ops.format import percent
-from isles.ops.monitor.end_rules import SETTLE_SECONDS, Finishing, Situation, decide, failure_of, unfinished_situation
+from isles.ops.monitor.end_rules import (
+    SETTLE_SECONDS,
+    Finishing,
+    decide,
+    ended_situation,
+    failure_of,
+    unfinished_situation,
+)
 from isles.ops.monitor.health import cooldown_text
 from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.view import RunView, TimelineEvent
@@ -51,9 +58,7 @@ class EndingWatch:
         if (finished := _finished_key(status)) and finished != self._key:
             self._key, self._since = finished, now
         finishing = _finishing(view, status, now - self._since) if finished else None
-        situation = (
-            Situation(finishing, missing_sites=status.sites_missing) if finished else unfinished_situation(status)
-        )
+        situation = ended_situation(status, finishing) if finished else unfinished_situation(status)
         if (verdict := decide(situation)) is None:
             self._key = ""
             return None

@@ -347,9 +347,10 @@ class RestartPolicy:
         child.killed_at = None
         if self._is_stopping(child) or child.host == "removed":
             child.is_done = True
-            if child.role == "evaluator" and self.status == "finished" and code not in (0, TERMINATED):
-                child.failure = f"{child.name} failed in the last validation ({describe_exit(code)})"
-                child.fail_if_refused(message)  # a short run may end before its evaluator has built the task
+            if self.status == "finished" and code not in (0, TERMINATED):
+                if child.role == "evaluator":
+                    child.failure = f"{child.name} failed in the last validation ({describe_exit(code)})"
+                child.fail_if_refused(message)  # by a worker's last check, or an evaluator that has just built the task
         elif code == 0 and child.role in DISPENSABLE:
             # A worker that is asked to leave also exits with 0. The run's progress decides whether it restarts.
             child.is_done = True

@@ -49,7 +49,7 @@ class Situation:
 
     finishing: Finishing | None = None
     vital_failure: Failure | None = None
-    """A broker, relay or outer that cannot run, and has no replacement."""
+    """A broker, relay or outer that cannot run and has no replacement, or a worker whose script was refused."""
     worker_failure: Failure | None = None
     """The last worker that was given up, unless further ones are expected."""
     is_only_worker: bool = False
@@ -104,6 +104,18 @@ def failure_of(process: ProcessInfo, prefix: str = "") -> Failure:
     return Failure(f"failed at {process.seen_unix}", prefix + process.report.text.rstrip(". "))
 
 
+def ended_situation(status: Status, finishing: Finishing | None) -> Situation:
+    """Describe a run whose model is final or, without `finishing`, whose scripts have ended.
+
+    A refusal fails it, unless that worker never joined, or has been started again.
+    """
+    joined = {one.learner for one in status.learners}
+    refused = (failure_of(one) for one in abandoned(status) if one.report.is_refused and one.report.learner in joined)
+    return Situation(
+        finishing, next(refused, None), missing_sites=status.sites_missing, has_script_ended=finishing is None
+    )
+
+
 def unfinished_situation(status: Status) -> Situation:
     """Describe a run whose model is not final."""
     if status.outer_failure is not None:
@@ -113,7 +125,7 @@ def unfinished_situation(status: Status) -> Situation:
     if status.run_state is not None and status.run_state.is_finished:
         return Situation()
     if not workers and not any(one.is_live for one in status.learners) and _have_scripts_ended(status):
-        return Situation(has_script_ended=True, missing_sites=status.sites_missing)
+        return ended_situation(status, None)
     if not failures:
         return Situation()
     regions = {one.report.region for one in workers}

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from isles.ops.monitor.end_rules import SETTLE_SECONDS, Finishing, Situation, decide, unfinished_situation
+from isles.ops.monitor.end_rules import SETTLE_SECONDS, Finishing, decide, ended_situation, unfinished_situation
 from isles.ops.monitor.processes import running
 from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.view import Finding, Health, RunView
@@ -64,7 +64,7 @@ def reported_phase(view: RunView) -> Phase:
     if (status := view.status) is None:
         return Phase("running")
     is_final = status.run_state is not None and bool(status.run_state.final_versions)
-    situation = Situation(NO_WAITS, missing_sites=status.sites_missing) if is_final else unfinished_situation(status)
+    situation = ended_situation(status, NO_WAITS) if is_final else unfinished_situation(status)
     if (verdict := decide(situation)) is None:
         return Phase("starting" if _is_starting(status) else "running")
     ended_unix = [one.seen_unix for one in (*status.processes, *status.outers) if one.report.state != "running"]

@@ -22,7 +22,7 @@ from typing import Final
 
 from isles.ops.exit_codes import RESTARTS, WAIT_CODES
 from isles.ops.monitor.client import operator_hello
-from isles.ops.processes.child import Child, describe_exit
+from isles.ops.processes.child import REFUSED_FOR, Child, describe_exit
 from isles.ops.processes.child_process import GroupGuard, count_oom_kills, hash_seed_variable
 from isles.ops.processes.output import OutputRelay
 from isles.ops.processes.pipes import named_pipe
@@ -215,7 +215,7 @@ class ProcessSupervisor:
             if child.failure:
                 text = f"{child.failure}: {message}" if message else child.failure
                 self._logger.error("child.abandoned", child=child.name, code=code, text=text, **details)
-                self._update(code=code)
+                self._update(code=code, is_refused=child.failure.endswith(tuple(REFUSED_FOR.values())))
                 self._texts["text"] = replace(cause, heading=child.failure)
                 return code
             delay, text = round(child.restart_at - child.ended_at, 3), message or describe_exit(code)

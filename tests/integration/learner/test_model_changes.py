@@ -12,6 +12,7 @@ from torch import nn
 
 from isles.proto.errors import ManifestError, ScriptError, UsageError
 from isles.workers.learner.checks import audit
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors import flat, inspection
 
 
@@ -233,6 +234,15 @@ def test_a_declared_cache_may_appear_and_grow_also_after_a_restart(cluster, tmp_
             toy.train(audit.FIRST_STEP)
             toy.learner.drain(0)
     assert toy.learner.num_steps == 2 * audit.FIRST_STEP
+
+
+def test_a_run_of_an_earlier_release_may_keep_its_cache(cluster, monkeypatch):
+    record = NewRun.record
+    monkeypatch.setattr(NewRun, "record", lambda *both: record(*both).model_copy(update={"has_strict_checks": False}))
+    with with_late_buffer(cluster, None, LATE_VALUES["filled once"]) as toy:
+        toy.train(audit.FIRST_STEP)
+        toy.learner.drain(0)
+    assert toy.learner.num_steps == audit.FIRST_STEP
 
 
 def test_a_frozen_module_may_be_attached_but_not_change(toy):

@@ -51,6 +51,22 @@ def view_of(*processes, events=(), uptime=NOW, **fields):
     return builder.build(status)
 
 
+@pytest.mark.parametrize(
+    ("is_refused", "has_joined", "is_replaced", "status"),
+    [
+        (True, True, False, "failed"),
+        (False, True, False, "finished"),
+        (True, False, False, "finished"),
+        (True, True, True, "finished"),
+    ],
+)
+def test_a_refused_script_fails_the_run_even_after_the_budget(is_refused, has_joined, is_replaced, status):
+    processes = [process("abandoned", 20, learner="a", is_refused=is_refused)]
+    processes += [process("ended", 40, started=30, learner="a")] * is_replaced
+    view = view_of(*processes, learners=(learner("a", 20),) * has_joined, run_state=FINAL)
+    assert EndingWatch().judge(view, 0.0).end.status == status
+
+
 def test_the_last_workers_failure_fails_the_run_once_no_other_has_appeared():
     watch, view = EndingWatch(), view_of(process("stopped", 10), process("abandoned", 20))
     assert watch.judge(view, 0.0).awaited == "other workers"

@@ -533,6 +533,17 @@ def test_a_model_that_the_run_cannot_follow_fails_the_run_without_a_restart() ->
     assert (harness.policy.status, harness.policy.culprit) == ("failed", "us-0")
 
 
+@pytest.mark.parametrize("error", ["ScriptError", "ManifestError"])
+@pytest.mark.parametrize("seconds", [0, DRAIN_SECONDS], ids=["leaving", "terminated"])
+def test_a_refusal_fails_the_run_even_after_the_budget(harness: Harness, error: str, seconds: float) -> None:
+    harness.observes(1.0)
+    harness.exits("eu-0", 0)
+    harness.wait(seconds)
+    assert harness.policy.status == ("finished" if seconds else None)
+    assert Start("us-0") not in harness.handle(ChildExited("us-0", 1, f"isles.proto.errors.{error}: It is wrong."))
+    assert (harness.policy.status, harness.policy.culprit) == ("failed", "us-0")
+
+
 @pytest.mark.parametrize("error", ["isles.proto.errors.ManifestMismatchError", "SameBatchesError"])
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_refused_copy_fails_the_run_unless_it_started_in_mid_run(error: str, is_late: bool) -> None:
