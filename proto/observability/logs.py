@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import random
 import sys
 from collections.abc import Callable, MutableMapping
 from pathlib import Path
@@ -125,8 +126,10 @@ def make_logger(process: str, name: str, *, file: Path | None = None, level: str
     Raises:
         ConfigError: If `file` cannot be written.
     """
+    state = random.getstate()  # importing rich draws from it, and only one of a script's ranks makes a logger
     import structlog
 
+    random.setstate(state)
     stream: Any = _Lines(_printer(sys.stderr) if file is None else _appender(file))
     is_terminal = file is None and sys.stderr is not None and sys.stderr.isatty()
     renderer: Any = (

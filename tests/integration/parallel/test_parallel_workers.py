@@ -54,6 +54,7 @@ if "RANK" in os.environ:
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 with isles.Learner(model, optimizer, **({"seed": 3} if "--seed" in sys.argv else {})) as learner:
     print(learner.name, learner.record.seed, learner.record.sync.interval_steps, learner.record.budget.tokens)
+    print("hash seed", os.environ["PYTHONHASHSEED"])
     for _ in range(10):
         model(torch.randn(4, 2)).square().mean().backward()
         optimizer.step()
@@ -181,7 +182,7 @@ def test_a_script_gets_its_settings_and_may_end_before_the_budget(small_run, tmp
         assert result.returncode == 0, result.stderr
         summary = json.loads(result.stdout)
         assert (summary["status"], summary["tokens_merged"], summary["restarts"]) == ("finished", tokens, 0)
-    assert (small_run.run_dir / "logs" / "us-0.err").read_text().count("us-0 7 5 120") == 2
+    assert (small_run.run_dir / "logs" / "us-0.err").read_text().count("us-0 7 5 120\nhash seed 0") == 2
     assert (small_run.run_dir / "model.safetensors").exists()
     assert not small_run.events("evaluator")
     assert small_run.isles("check", small_run.run_dir).returncode == 0
