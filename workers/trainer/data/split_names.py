@@ -26,6 +26,7 @@ _WORD: Final = "(?P<word>" + "|".join(sorted(_ALL, key=len, reverse=True)) + ")"
 _SET: Final = "(?:sets?|split|dataset)"
 _DATA: Final = "(?:data|samples|examples|corpus|files?|images)"
 _WHOLE: Final = re.compile(rf"(?:public|private)?{_WORD}(?:(?P<set>{_SET})|{_DATA}|[ab])?")
+_ENDING: Final = re.compile(f"{_WORD}$")
 _HUMP: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 _Key = TypeVar("_Key", bound=Hashable)
@@ -50,7 +51,7 @@ def splits_of(paths: Mapping[_Key, Sequence[str]], rules: DataRules) -> dict[_Ke
     names = {name for parts in paths.values() for name in parts}
     marks = {name: split for name in names if (split := split_word(name) or _joined_split(name))}
     has_training = "train" in marks.values()
-    guesses = {name: "test" for name in names if has_training and _has_test_hump(name)}
+    guesses = {name: split for name in names if has_training and (split := _likely_split(name))}
     doubtful: dict[str, str] = {}
     for name, word in _counterparts(names).items():
         (doubtful if word in _DOUBTFUL else guesses)[name] = _ALL[word]
@@ -91,20 +92,25 @@ def _joined_split(name: str) -> str | None:
     return found
 
 
-def _has_test_hump(name: str) -> bool:
-    """Recognise `finalTest` and `TestFinal`, which are splits only beside training files."""
-    humps = (_HUMP.split(token) for token in _tokens(name))
-    return any("test" in (words[0].lower(), words[-1].lower()) for words in humps)
+def _likely_split(name: str) -> str | None:
+    """Recognise `finalTest`, `TestFinal`, `testb` and `myValidation`, which are splits only beside training files."""
+    for first, *others in (_HUMP.sub(" ", token).lower().split() for token in _tokens(name)):
+        if first in ("test", "testa", "testb") or others[-1:] == ["test"]:
+            return "test"
+        if others[-1:] == ["validation"]:
+            return "validation"
+    return None
 
 
 def _counterparts(names: Iterable[str]) -> dict[str, str]:
     """Return the names that differ only in a split word, as `xtrain` and `xtest` do, each with that word."""
     frames: dict[tuple[str, str], dict[str, str]] = {}
     for name in names:
-        outline = _outline(name)
-        for word in (word for word in _ALL if word in outline):
-            before, _, after = outline.rpartition(word)
-            frames.setdefault((before, after), {})[name] = word
+        parts = [part.lower() for token in _tokens(name) for part in _HUMP.split(token)]
+        for index, part in enumerate(parts):
+            if match := _ENDING.search(part):  # `trainer` and `tester` are no splits
+                frame = "".join([*parts[:index], part[: match.start()]]), "".join(parts[index + 1 :])
+                frames.setdefault(frame, {})[name] = match["word"]
     found: dict[str, str] = {}
     for words in frames.values():
         splits = set(map(_ALL.get, words.values()))

@@ -27,6 +27,7 @@ def folder(write, names):
         "train finalTest",
         "train TestFinal",
         "train devtest",
+        "train testb",
         "trn tst",
         "xtrain xtest",
         "drugsTrain_raw drugsTest_raw",
@@ -42,7 +43,9 @@ def test_a_test_file_is_not_trained_on(write, load, names):
 
 
 @pytest.mark.parametrize("streaming", [False, True])
-@pytest.mark.parametrize("names", ["TrainingSet ValidationSet", "a devset", "train evaluation", "a development_set"])
+@pytest.mark.parametrize(
+    "names", ["TrainingSet ValidationSet", "a devset", "train evaluation", "train myValidation", "a development_set"]
+)
 def test_a_validation_file_is_validated_on(write, load, names, streaming):
     data = load(folder(write, names.split()), streaming=streaming)
     assert (trained(data), numbers(data.validation)) == (list(range(10)), list(range(10, 20)))
@@ -55,7 +58,7 @@ def test_a_validation_file_is_validated_on(write, load, names, streaming):
         "train DevOps WebDev devices valves Validators evaluations BloodTestResults threshold_output",
         "visits BloodTestData SpeedTest BulletTrain course_evaluation development_data",
         "training development evaluation marketing",
-        "constraints contests restraint",
+        "constraints contests restraint trainers testers trains tests",
     ],
 )
 def test_a_name_that_only_contains_a_split_word_is_ordinary(write, load, names):
