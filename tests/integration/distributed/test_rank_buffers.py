@@ -62,4 +62,4 @@ def train_with_a_late_statistic(folder):
 
 
 def test_a_statistic_that_appears_on_one_rank_stops_all(ranks, tmp_path):
-    assert all("'mean' changes in every step" in text for text in ranks().run(train_with_a_late_statistic, tmp_path))
+    assert all("'mean' had no values" in text for text in ranks().run(train_with_a_late_statistic, tmp_path))

@@ -286,6 +286,15 @@ def test_a_frozen_tensor_may_be_cast_but_not_change(dtypes):
         watch.compare_samples()
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit")
+def test_a_scripted_model_is_audited():
+    model = torch.jit.script(nn.Linear(2, 2).requires_grad_(False))
+    watch = audit.StateAudit(inspection.describe(model), [])
+    model.bias.data.add_(1)
+    with pytest.raises(ManifestError, match="'bias' is frozen and was changed"):
+        watch.compare_samples()
+
+
 def test_a_refusal_is_repeated_although_the_script_catches_it(toy):
     own = copy.deepcopy(toy.model.state_dict())
     load(toy.model, toy.old)

@@ -13,7 +13,7 @@ def size_observers(model: nn.Module) -> None:
     The first forward pass would do the same, but a run's shapes are fixed by then.
     """
     for module in model.modules():
-        observer = module._modules.get("weight_fake_quant")  # noqa: SLF001
+        observer = dict(module.named_children()).get("weight_fake_quant")
         if observer is not None and not all(one.numel() for one in observer.buffers()):
             weight = getattr(module, "weight", None)
             if isinstance(weight, torch.Tensor) and not weight.is_meta:

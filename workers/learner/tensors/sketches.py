@@ -75,8 +75,8 @@ def model_sketch(model: nn.Module) -> str:
     for _, tensor in sorted(named_tensors(model).items()):
         if isinstance(tensor, nn.Parameter) and not tensor.is_meta:
             values = tensor.detach()
-            whole = values.to(values.device_mesh.device_type).full_tensor() if is_dtensor(values) else values
-            parts.append(sample(whole).cpu().float())
+            moved = values.to(values.device_mesh.device_type) if is_dtensor(values) else values  # it may be offloaded
+            parts.append(sample(moved.full_tensor() if is_dtensor(moved) else moved).cpu().float())
     joined = torch.cat(parts)
     return f"{len(joined)} {base64.b64encode(_sketch(joined)).decode()}"
 
