@@ -226,6 +226,8 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "keys.delivered": ("num_keys", "actions"),
     "start.refused": ("text",),
     "requirements.started": ("text",),
+    "input.unreachable": ("text",),
+    "files.uncopied": ("text",),
     "dashboard.started": ("url",),
     # up, change
     "run.awaited": ("seconds",),
@@ -238,7 +240,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "child.held": ("child", "text"),
     "child.killed": ("child",),
     "host.progressed": ("child", "text"),
-    "host.connected": ("child", "ranks", "is_adopted"),
+    "host.connected": ("child", "ranks", "is_adopted", "folder"),
     "host.failed": ("child", "text", "retry_seconds"),
     "host.removed": ("child",),
     "event.failed": ("text",),
