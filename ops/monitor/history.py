@@ -101,6 +101,7 @@ def as_json(
 ) -> dict[str, Any]:
     return {
         "run": record.run,
+        "token_unit": record.token_unit,
         "settings": [sync.model_dump(mode="json") for sync in record.every_sync],
         "automatic": [one for one in record.features if one in FIXED_BY],
         "first_learning_rate": record.task_settings.get("learning_rate"),

@@ -53,7 +53,7 @@ def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
         parts += [
             Text(),
             Text(f"fragment {fragment['fragment']}", style="bold"),
-            _table(versions, all_learners, has_changed, has_days),
+            _table(versions, all_learners, has_changed, has_days, found["token_unit"]),
             *map(Text, sync_lines(versions)),
         ]
     parts += [Text(line) for line in clip_lines(found["fragments"])]
@@ -96,7 +96,9 @@ def _sync_text(one: Mapping[str, Any]) -> str:
     return printable(f"H {one['interval_steps']}{limit}, {step}" + (f", {one['codec']}" if one.get("codec") else ""))
 
 
-def _table(versions: Iterable[dict[str, Any]], all_learners: set[str], has_changed: bool, has_days: bool) -> Table:
+def _table(
+    versions: Iterable[dict[str, Any]], all_learners: set[str], has_changed: bool, has_days: bool, unit: str
+) -> Table:
     from rich import box
     from rich.table import Table
 
@@ -104,7 +106,7 @@ def _table(versions: Iterable[dict[str, Any]], all_learners: set[str], has_chang
     table.add_column("version", justify="right", no_wrap=True)
     table.add_column("time", no_wrap=True)
     table.add_column("participants", overflow="fold", ratio=1)
-    for name in ("tokens", "fraction", "waited", "grace", "stale"):
+    for name in (unit, "fraction", "waited", "grace", "stale"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("kept", no_wrap=True)
     shown_epoch: int | None = None

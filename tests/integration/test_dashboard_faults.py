@@ -48,13 +48,12 @@ def test_a_slow_start_a_nan_and_a_crash_are_shown_as_such_live_and_later(small_r
     page.find("#summary", "Waiting for the broker")  # after the time that would make it unreachable
     fault.write_text("")
     page.find("#loss", "2.500")
-    page.find("#verdict", "Healthy")
-    assert page.verdicts.isdisjoint({"Broker unreachable", "Not advancing"})
+    page.find_calm_start()
 
     fault.write_text("nan")
     page.find("#loss .value", "not finite")
     page.find("#metric-charts .heading", "rewardnot finite")
-    page.find("#loss-charts .heading", "training not finite")
+    page.find("#loss-charts .heading", "training loss not finite")
 
     fault.write_text("crash")
     up.communicate(timeout=WAIT_SECONDS)
@@ -76,7 +75,7 @@ def test_a_slow_start_a_nan_and_a_crash_are_shown_as_such_live_and_later(small_r
     page.find("#verdict", "Waiting to start")
     fault.write_text("")
     page.find("#loss", "2.500")
-    assert page.verdicts.isdisjoint({"Broker unreachable", "Not advancing"})
+    page.find_calm_start()
     fault.write_text("return")
     small_run.finish(up)
     page.find("#verdict", "Finished")

@@ -1,6 +1,7 @@
 """The dashboard's page in Chromium, and a script whose faults a test sets while the page watches."""
 
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -11,26 +12,26 @@ ERROR = "ValueError: shard <b>7</b> is empty"
 SCRIPT = """
 import pathlib, sys, threading
 
-def fault():
+def fault(crash):
     text = pathlib.Path(sys.argv[1]).read_text()
-    if text == "crash":
+    if text in ("crash", crash):
         raise ValueError("shard <b>7</b> is empty")
     threading.Event().wait(0.1)
     return text
 
-while fault() == "load":
+while fault("crash") == "load":
     pass
 import torch, isles
 model = torch.nn.Linear(4, 4)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 with isles.Learner(model, optimizer) as learner:
-    while (text := fault()) != "return":
+    while (text := fault("crash in a step")) != "return":
         model(torch.randn(8, 4)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
         learner.step(tokens=8, metrics=dict.fromkeys(("loss", "reward"), float("nan") if text == "nan" else 2.5))
 """
-"""Its argument is a file, which may hold `load`, `nan`, `crash` or `return`."""
+"""Its argument is a file, which may hold `load`, `nan`, `crash`, `crash in a step` or `return`."""
 SCRIPT_FLAGS = ("--tokens=1B", "--sync.interval-steps=4", "--sync.num-fragments=1")
 RECORD_VERDICTS = """window.verdicts = [];
 const verdict = document.querySelector('#verdict'), note = () => verdicts.push(verdict.textContent);
@@ -51,7 +52,12 @@ class Page:
     @property
     def verdicts(self):
         """All verdicts that the page has shown since `open`."""
-        return set(self.run("return verdicts")) - {"Loading"}
+        return self.run("return verdicts")
+
+    def find_calm_start(self):
+        """Wait until the run is healthy, and assert that the page has shown no alarm before."""
+        self.until("return verdicts", lambda verdicts: "Healthy" in verdicts)
+        assert {"Broker unreachable", "Not advancing"}.isdisjoint(takewhile("Healthy".__ne__, self.verdicts))
 
     def find(self, selector, text=""):
         return self._wait_for(self.browser, selector, text)

@@ -38,7 +38,7 @@ function describe(history) {
   const notFinite = new Set(run.not_finite);
   const diverged = [["loss", "training"], ["validation_loss", "validation"]].filter(([name]) => notFinite.delete(name));
   const loss = {
-    problem: diverged.length && `${diverged.map(([, label]) => label).join(" and ")} ${NOT_FINITE}`,
+    problem: diverged.length && `${diverged.map(([, label]) => label).join(" and ")} loss ${NOT_FINITE}`,
     lines: { Training: history.train_loss, Validation: history.validation_loss },
     isLoss: true,
     empty: diverged.length ? "No finite value yet." : 'No loss yet. A custom loop reports it with learner.step(…, metrics={"loss": loss}).',

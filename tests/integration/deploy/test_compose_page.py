@@ -32,9 +32,9 @@ def test_the_logged_link_shows_the_start_the_training_and_the_failure_of_a_scrip
         fault.write_text("")
         page.find('[data-learner="worker-us-1"]', "training")
         page.find("#loss", "2.500")
-        assert page.verdicts.isdisjoint({"Broker unreachable", "Not advancing"})
+        page.find_calm_start()
 
-        fault.write_text("crash")
+        fault.write_text("crash in a step")  # before a script joins, its errors might quote private data
         page.find_failure()
         page.open(link)
         page.find_failure()

@@ -24,7 +24,7 @@ def test_the_page_shows_the_workers_of_all_hosts_and_the_error_that_failed_them(
         for name in ("us-gpu1", "eu-gpu2"):
             page.find(f'[data-learner="{name}"]', "training")
         page.find("#working", "2 of 2in 2 regions")
-        assert page.verdicts.isdisjoint({"Broker unreachable", "Not advancing"})
+        page.find_calm_start()
 
         fault.write_text("crash")
         up.communicate(timeout=WAIT_SECONDS)
