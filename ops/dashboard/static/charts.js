@@ -218,7 +218,7 @@ class Chart {
     update(this.heading,
       h("h2", {}, spec.title),
       spec.note && h("span", { class: "muted" }, spec.note),
-      spec.problem && h("b", { class: "warn tinted" }, spec.problem),
+      spec.problem && h("strong", { class: "warn tinted" }, spec.problem),
       this.lines.length > 1 && this.lines.map(key),
       kinds.map((kind) => h("span", { style: `color: var(--${kind})` }, `${KINDS[kind].symbol} ${KINDS[kind].legend}`)),
       scale.numAbove && h("button", { name: "start", class: "start" }, startLabel),
