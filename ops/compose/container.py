@@ -145,9 +145,9 @@ class Slots:
 
 def main(arguments: Sequence[str]) -> int:
     """Run the isles command in `arguments` and return the container's exit code."""
-    with suppress(OSError):  # the demo and Hub names need no readable input folder
-        os.chdir(_input_folder())
     command = arguments[0] if arguments else ""
+    with suppress(OSError):  # the demo and Hub names need no readable input folder
+        os.chdir(INPUT_DIR if command in ("keys", "region") else _input_folder())  # these two have yet to update it
     if command == "keys" and "REGIONS" in os.environ:
         return _check_start("keys", lambda: _logging_errors("keys", _deliver_flags) or run(arguments))
     if command == "claim":

@@ -25,6 +25,14 @@ def twelve_core_container(monkeypatch, tmp_path):
     monkeypatch.setattr(container, "run", lambda _: 0)
 
 
+@pytest.mark.parametrize(("command", "folder"), [("keys", "."), ("evaluate", "view")])
+def test_only_the_service_that_updates_the_view_of_the_input_works_outside_it(command, folder, tmp_path, monkeypatch):
+    (tmp_path / "view").mkdir()
+    monkeypatch.setattr(container, "INPUT_VIEW", tmp_path / "view")
+    main([command])
+    assert (tmp_path / folder).samefile(".")
+
+
 def test_a_restarted_worker_takes_the_freed_slot(tmp_path):
     slots = Slots(tmp_path)
     first = slots.hold()
