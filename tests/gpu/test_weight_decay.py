@@ -1,4 +1,4 @@
-"""On a GPU, the learner measures the weight decay without waiting for the device, and omits skipped steps."""
+"""On a GPU, the learner counts the weight decay without waiting for the device, and omits skipped steps."""
 
 import math
 
@@ -14,7 +14,9 @@ def watched(emulator, dtype=torch.float32, **settings):
     weight = torch.nn.Parameter(torch.full((4, 4), 0.03, device="cuda", dtype=dtype))
     optimizer = torch.optim.AdamW([weight], **{"lr": 0.01, "weight_decay": 0.1, "fused": True} | settings)
     watch, waits = DecayWatch([optimizer]), []
-    watch.start(Manifest.build([TensorSpec("a", (4, 4), "float32", "parameter")], {}, 1), {"a": weight})
+    watch.start(
+        Manifest.build([TensorSpec("a", (4, 4), str(dtype).removeprefix("torch."), "parameter")], {}, 1), {"a": weight}
+    )
     emulator.on_sync(lambda *arguments: waits.append(arguments))
     return weight, optimizer, watch, waits
 
@@ -30,8 +32,8 @@ def test_a_fused_step_that_a_grad_scaler_skips_has_no_decay(emulator):
         reported.append(sum(watch.take().values()))
     assert waits == []
     reported.append(sum(watch.take().values()))
-    expected = [0, 0, 0.001, 0, 0.001]
-    assert reported == pytest.approx(expected, rel=1e-3), "the flag is a step late, and so is the first measurement"
+    expected = [0, 0.001, 0.001, 0, 0.001]
+    assert reported == pytest.approx(expected, rel=1e-3), "the flag is a step late"
 
 
 def test_a_rate_on_the_device_is_read_a_step_late(emulator):
@@ -43,19 +45,16 @@ def test_a_rate_on_the_device_is_read_a_step_late(emulator):
         reported.append(sum(watch.take().values()))
         rate.mul_(0.5)
     assert waits == []
-    assert reported == pytest.approx([0, 0, 5e-4, 2.5e-4], rel=1e-3)
+    assert reported == pytest.approx([0, 1e-3, 5e-4, 2.5e-4], rel=1e-3)
 
 
-@pytest.mark.parametrize(("is_fused", "share"), [(True, 0.003), (False, 0)])
-def test_the_decay_of_bfloat16_weights_is_that_of_the_kernel(emulator, is_fused, share):
-    weight, optimizer, watch, waits = watched(
-        emulator, torch.bfloat16, fused=is_fused, weight_decay=0.3 if share else 0.1
-    )
+def test_the_decay_of_bfloat16_weights_is_thinned(emulator):
+    weight, optimizer, watch, waits = watched(emulator, torch.bfloat16, weight_decay=10.0)
     weight.grad = torch.zeros_like(weight)
-    generator = torch.cuda.get_rng_state()
-    for _ in range(4):
+    for _ in range(8):
+        watch.follow(4, float)
         optimizer.step()
-        reported = sum(watch.take().values())
+        assert not watch.take()
+    watch.close()
     assert waits == []
-    assert reported == pytest.approx(share, rel=0.1, abs=1e-5)
-    assert torch.equal(torch.cuda.get_rng_state(), generator)
+    assert weight[0, 0].item() == pytest.approx(0.03 * 0.9**2, rel=0.01)

@@ -31,6 +31,7 @@ GLOBALS: Final = {
     "begin_loader_pass": "torch.utils.data.dataloader:_BaseDataLoaderIter.__init__",
     "default_store": "torch.distributed.distributed_c10d:_get_default_store",
     "disabled_torch_function": "torch._C:_disabled_torch_function_impl",
+    "dynamo_config": "torch._dynamo:config",
     "foreach_add": "torch:_foreach_add_",
     "foreach_copy": "torch:_foreach_copy_",
     "foreach_lerp": "torch:_foreach_lerp_",

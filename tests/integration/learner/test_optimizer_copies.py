@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,19 @@ class ScheduleFree(Optimizer):
                 z = state[one].setdefault("z", one.detach().clone())
                 z.sub_(one.grad, alpha=group["lr"])
                 one.lerp_(z, 1 / count)
+
+
+class Listed(Optimizer):
+    """Steps from copies in a list, which `state_dict` lacks."""
+
+    def __init__(self, parameters: Iterable[nn.Parameter], lr: float) -> None:
+        super().__init__(parameters, {"lr": lr})
+        self.masters = [one.detach().clone() for one in self.param_groups[0]["params"]]
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        for one, master in zip(self.param_groups[0]["params"], self.masters, strict=True):
+            one.copy_(master.sub_(one.grad, alpha=self.param_groups[0]["lr"]))
 
 
 def distances(toy: Any) -> Tensor:
@@ -72,6 +86,15 @@ def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) 
         assert not torch.allclose(idle.values, first, atol=1e-3)
         assert distances(idle).abs().max() < 1e-5
         cluster.start_outer()  # the learners drain when they close
+
+
+def test_copies_in_a_list_follow_the_versions_and_a_restart(cluster: Any, tmp_path: Path) -> None:
+    cluster.start_outer()
+    for seed in (0, 7):
+        with cluster.make(seed=seed, checkpoint_dir=tmp_path, optimizer=Listed) as toy:
+            assert all(map(partial(torch.allclose, atol=1e-5), toy.optimizer.masters, toy.model.parameters()))
+            toy.train_to(toy.version + 2)
+        assert all(map(partial(torch.allclose, atol=1e-5), toy.optimizer.masters, toy.model.parameters()))
 
 
 def test_copies_follow_a_reset_from_a_stale_checkpoint(cluster: Any, tmp_path: Path) -> None:

@@ -55,6 +55,18 @@ def test_three_learners_decay_a_weight_once(cluster):
     assert train(cluster, 3) == (pytest.approx(1, abs=0.1), True)
 
 
+def test_the_decay_of_a_scripts_own_optimizer_is_thinned(cluster):
+    """All agree on `cold`, so the outer lengthens it less than expected. Multiplied, a third would be left."""
+
+    class Own(torch.optim.AdamW):
+        def step(self, closure=None):
+            return super().step(closure)
+
+    ratio, has_report = train(cluster, 3, optimizer=Own)
+    assert 0.9 < ratio < 1.8
+    assert not has_report
+
+
 def test_rows_that_the_loop_restores_stay_as_they_were(cluster):
     def restoring(parameters, **settings):
         parameters = list(parameters)

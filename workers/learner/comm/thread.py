@@ -147,6 +147,8 @@ class CommThread:
         """The leased data shards with their cursors; replaced as a whole."""
         self.payloads: dict[ContributionId, bytes] = dict(payloads)
         """Payloads of open contributions; other threads only read."""
+        self.decay_lengthening = 1.0
+        """Of the newest version of trained parameters."""
         self.estimate: Estimate | None = None
         """From the broker's last answer to PROGRESS; None until the first."""
         self.answered_request: RequestShards | None = None
@@ -408,6 +410,8 @@ class CommThread:
         fragment, held, row, own = built.fragment, built.held, built.row, None
         if AUTO_CODEC in self._features and built.codec in CODECS:
             self._codecs[fragment] = built.codec
+        if not self._flat.fragments[fragment].is_buffers:
+            self.decay_lengthening = built.decay_lengthening
         if row is not None and row.state != "pending":
             self._settled[fragment] = row.id
             own = row.id if row.state == "merged" else None

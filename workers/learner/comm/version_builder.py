@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Final, Protocol, TypeVar
 
@@ -26,6 +26,7 @@ from isles.proto.messages import AskVersion, BlobRef, Row, VersionReply
 from isles.proto.observability.logs import Logger
 from isles.proto.rules.automatic import WHITENED
 from isles.workers.learner.comm.global_parameters import parameters_digest, payload_bytes_max
+from isles.workers.learner.sync.decay import decay_lengthening
 from isles.workers.learner.sync.delta_buffers import CachedVersion
 
 _Result = TypeVar("_Result")
@@ -70,6 +71,7 @@ class BuiltVersion:
     """Size of all those updates, and of the snapshot before them if there was one."""
     codec: str = ""
     is_whitened: bool = False
+    decay_lengthening: float = 1.0
 
 
 @dataclass
@@ -332,11 +334,11 @@ class VersionBuilder:
         snapshot = reply.snapshot.parameters if reply.snapshot else None
         sizes = total // max(1, len(reply.updates)), total + (snapshot.size_bytes if snapshot else 0)
         is_whitened = head.recipe is not None and head.recipe.merge_rule == WHITENED
-        return [
-            BuiltVersion(
-                track.fragment, held, reply.row, head.tokens_total, head.interval_steps, *sizes, head.codec, is_whitened
-            )
-        ]
+        lengthening = 1.0 if head.recipe is None else decay_lengthening(head.recipe)
+        built = BuiltVersion(
+            track.fragment, held, reply.row, head.tokens_total, head.interval_steps, *sizes, head.codec, is_whitened
+        )
+        return [replace(built, decay_lengthening=lengthening)]
 
 
 def _check(values: torch.Tensor, fragment: int, version: int, digest: str) -> None:

@@ -16,7 +16,7 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError, StoreError
 from isles.proto.run.manifest import Manifest, Role
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.learner.checkpoint import read_verified, write_shard
+from isles.workers.learner.checkpoint import Checkpoint, read_verified, write_shard
 from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.connection import Tag
@@ -346,6 +346,10 @@ class RankModel:
         if checkpoint is None or checkpoint.stamp != stamp:
             raise StoreError(f"The checkpoint in {folder} changed while the ranks read it. Restart this worker.")
         checkpoint = for_this_rank(checkpoint, self.tensors, self._optimizers)
+        with self.inner.restoring():
+            return self._restore(checkpoint)
+
+    def _restore(self, checkpoint: Checkpoint) -> list[str]:
         check_saved(self.tensors.local_parameters, checkpoint.buffers)
         differences = self.inner.load(checkpoint.optimizer_state, checkpoint.shadows)
         restore_parameters(self.tensors.local_parameters, checkpoint.buffers)

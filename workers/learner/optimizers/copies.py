@@ -12,7 +12,8 @@ classification is checkpointed.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
@@ -30,6 +31,8 @@ SAMPLE_VALUES: Final = 1024
 """Target sample size per tensor. At most twice as many values are compared."""
 PLAIN: Final = ("torch.optim", "isles.workers.trainer.optim.muon")
 """Optimizers of these modules compute with no parameter copies. Wrappers around them are still inspected."""
+LOOSE: Final = "@"
+"""Begins the key of tensors outside `state`, which a checkpoint lacks."""
 _NO_COPIES: Final = nullcontext()
 
 
@@ -42,17 +45,6 @@ def nested_optimizers(optimizers: Iterable[Optimizer]) -> list[tuple[Optimizer, 
     """Return these optimizers and all that they hold, once each, with whether it wraps others."""
     found = (pair for optimizer in optimizers for pair in _nested(optimizer, (list, tuple, dict)))
     return list({id(pair[0]): pair for pair in found}.values())
-
-
-def is_copied(parameter: Tensor, optimizers: Iterable[Optimizer], ignored_keys: Container[object]) -> bool:
-    """Return whether their state has a copy under another key. Only a tensor under such a key waits for the device."""
-    held, states = local(parameter), (table.get(parameter) for one in optimizers for table in _tables(one))
-    others = (
-        local(state[key]) for state in states if isinstance(state, Mapping) for key in state if key not in ignored_keys
-    )
-    return any(
-        _is_alike(held, one) and one.data_ptr() != held.data_ptr() and _classify([(held, one)]) for one in others
-    )
 
 
 class OptimizerParamCopies:
@@ -101,6 +93,18 @@ class OptimizerParamCopies:
                     else:
                         copy.copy_(parameter.reshape(copy.shape))
 
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """On exit, set the copies outside `state` to the parameters, which a checkpoint has replaced."""
+        self.inspect()
+        known = {key: flag for key, flag in self.is_copy_by_key.items() if key.startswith(LOOSE)}
+        yield
+        self.is_copy_by_key = known | self.is_copy_by_key
+        with torch.no_grad():
+            for parameter, key, value in () if self._is_plain else self._entries():
+                if key.startswith(LOOSE) and self.is_copy_by_key.get(key) and _is_alike(parameter, value):
+                    value.copy_(parameter.reshape(value.shape))
+
     def forget(self, parameters: Iterable[nn.Parameter]) -> None:
         """Clear the optimizer state of these parameters. A wrapper's state is kept, since it cannot be rebuilt."""
         states = [one.state for one, is_wrapper in _nested(self._optimizer) if not is_wrapper]
@@ -142,15 +146,20 @@ class OptimizerParamCopies:
 
     def _entries(self, parameters: Iterable[nn.Parameter] | None = None) -> Iterator[tuple[Tensor, str, Any]]:
         if parameters is None:
-            parameters = [one for group in self._optimizer.param_groups for one in group["params"]]
+            parameters = _parameters_of(self._optimizer.param_groups)
         tables = _tables(self._optimizer)
         for parameter in parameters:
             for state in tables:
                 kept = state.get(parameter)
-                if isinstance(kept, Mapping):
-                    yield from (
-                        (local(parameter), key, local(one)) for key, one in kept.items() if isinstance(key, str)
-                    )
+                for key, one in kept.items() if isinstance(kept, Mapping) else ():
+                    if isinstance(key, str) and isinstance(one, list | tuple):
+                        yield from ((local(parameter), f"{key}[{at}]", local(part)) for at, part in enumerate(one))
+                    elif isinstance(key, str):
+                        yield local(parameter), key, local(one)
+
+
+def _parameters_of(groups: Iterable[Mapping[str, Any]]) -> list[nn.Parameter]:
+    return [one for group in groups for one in group["params"]]
 
 
 def _nested(optimizer: Any, containers: tuple[type[Any], ...] = (list,)) -> Iterator[tuple[Any, bool]]:
@@ -169,9 +178,37 @@ def _nested(optimizer: Any, containers: tuple[type[Any], ...] = (list,)) -> Iter
 
 
 def _tables(optimizer: Any) -> list[dict[Any, Any]]:
-    """Return the distinct state dicts of an optimizer and those nested in it."""
-    states = [getattr(one, "state", None) for one, _ in _nested(optimizer)]
-    return list({id(state): state for state in states if isinstance(state, dict)}.values())
+    """Return the distinct state dicts of an optimizer and those nested in it, and their other tensors in that form."""
+    nested = [one for one, _ in _nested(optimizer)]
+    states = {id(state): state for one in nested if isinstance(state := getattr(one, "state", None), dict)}
+    return [*states.values(), *map(_loose_table, nested)]
+
+
+def _loose_table(optimizer: Any) -> dict[Tensor, dict[str, Tensor]]:
+    """Return parameter -> key -> tensor, for the attributes and the entries of groups that hold one for each."""
+    groups, table = getattr(optimizer, "param_groups", []), defaultdict[Tensor, dict[str, Tensor]](dict)
+    owners = [(getattr(optimizer, "__dict__", {}), groups), *((group, [group]) for group in groups)]
+    live = {local(one).data_ptr() for one in _parameters_of(groups)}
+    for owner, own_groups in owners:
+        parameters = _parameters_of(own_groups)
+        for name, held in owner.items():
+            for parameter, one in _pair(parameters, held) if name != "params" else ():
+                if _is_alike(local(parameter), local(one)) and local(one).data_ptr() not in live:
+                    table[parameter][f"{LOOSE}{name}"] = one
+    return table
+
+
+def _pair(parameters: list[nn.Parameter], held: object) -> Iterable[tuple[Tensor, Tensor]]:
+    """Pair the parameters with the tensors of a dict by parameter or ID, or of lists in their order."""
+    if isinstance(held, dict):
+        by_id = {id(key) if isinstance(key, Tensor) else key: one for key, one in held.items() if torch.is_tensor(one)}
+        return [(one, by_id[id(one)]) for one in parameters if id(one) in by_id] if by_id else ()
+    parts = held if isinstance(held, list | tuple) else ()
+    values = [one for part in parts for one in (part if isinstance(part, list | tuple) else [part])]
+    if not values or not all(map(torch.is_tensor, values)):
+        return ()
+    owners = parameters if len(values) == len(parameters) else [one for one in parameters if one.requires_grad]
+    return zip(owners, values, strict=True) if len(owners) == len(values) else ()
 
 
 def _is_alike(parameter: Tensor, value: Any) -> bool:

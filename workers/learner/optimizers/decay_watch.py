@@ -1,149 +1,113 @@
-"""Count the weight decay that the inner optimizers apply to each synchronised tensor.
+"""Make the outer step apply the inner optimizers' weight decay once, although it lengthens the deltas.
 
-A step takes rate times decay from a tensor, times a factor that a `DecayProbe` measures from time to time. A report
-that is too large makes the weights grow, so whatever cannot be measured counts as no decay.
+Where each step takes a known share of every value, that share is counted and reported, and the outer keeps it out of
+its step. A report that is too large for some values makes those grow without end. Any other decay is therefore thinned
+instead: see `decay_thinning`.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial, reduce
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import torch
 from torch import Tensor
-from torch import distributed as dist
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
+from isles.proto.errors import UsageError
 from isles.proto.run.manifest import Manifest
-from isles.workers.learner.optimizers.copies import is_copied, nested_optimizers, with_step_hooks
-from isles.workers.learner.optimizers.decay_probe import DecayProbe, kind_of, new_probes, role_of
+from isles.workers.learner import private_names
+from isles.workers.learner.optimizers.copies import nested_optimizers
+from isles.workers.learner.optimizers.decay_thinning import DecayThinner, Group
 from isles.workers.learner.sync.decay import StepDecay, tensor_slot
 from isles.workers.learner.telemetry import HostCopy
 
-INTERVAL_SHARE: Final = 1 / 16
-"""Steps between two measurements, as a share of those so far. Early on, rates, weights and momenta change quickly."""
-INTERVAL_STEPS_MAX: Final = 64
-"""A measurement of AdamW takes about 0.2 ms."""
-RATE_CHANGE_MAX: Final = 2.0
-"""A rate that has changed by more than this factor is measured at once, since the factor may depend on it."""
+DECOUPLED: Final = ("torch.optim._adafactor", "torch.optim._muon", "isles.workers.trainer.optim.muon")
+"""Modules whose step multiplies the weights by 1 - rate x decay."""
+ADAPTIVE: Final = tuple(
+    f"torch.optim.{name}" for name in ("adadelta", "adagrad", "adam", "adamax", "nadam", "radam", "rmsprop")
+)
+"""Modules whose step does so with `decoupled_weight_decay`, as AdamW's. Otherwise the decay is a term of the loss."""
+EXACT_DTYPES: Final = ("float32", "float64")
+"""In other types, rounding takes the decay from large weights and from those with small updates, but not from all."""
+CHECK_STEPS: Final = 64
+"""Steps between two looks for an optimizer whose steps pass the hooks by."""
+HARMFUL_DECAY: Final = 0.1
+"""Sum of rate x decay over one worker's steps, above which a multiplied decay costs loss: see `benchmarks/quality`."""
 
-Group = Mapping[str, Any]
-GroupStep = tuple[Group, Any, Any, list[tuple[Tensor, bool]]]
-"""A parameter group, its rate and decay during a step, and its tensors, each with whether it had a dense gradient."""
-Step = tuple[Optimizer, Any, list[GroupStep]]
-"""An optimizer, the flag with which a GradScaler makes a fused kernel skip the step, and its groups."""
+Step = tuple[Any, list[tuple[Group, Any, Any, list[Tensor]]]]
+"""The flag with which a GradScaler makes a fused kernel skip a step, and each group with its rate, its decay and its
+tensors that had a gradient.
+"""
 
 
-@dataclass(eq=False, slots=True)
-class _Factor:
-    """The measured multiple of rate times decay for tensors that share probes.
+def decay_factor(optimizer: Optimizer, group: Group) -> float | None:
+    """Return the share of the weights that a step takes, over rate x decay, or None if the rule is unknown.
 
-    Only the steps and their rates decide when to measure, since an optimizer's step may be collective. Which tensors
-    have a gradient may differ between ranks.
+    A subclass's own `step` may do anything. A term of the loss gives 0: the outer lengthens it with the other terms.
     """
-
-    make_probes: Callable[[Group, Tensor], Sequence[DecayProbe]]
-    optimizers: Sequence[Optimizer]
-    """All of the learner's, with their wrappers."""
-    value: float = 0.0
-    probes: Sequence[DecayProbe] = ()
-    num_steps: int = 0
-    due_step: float = 0
-    rate: float = 0.0
-    """At the last measurement."""
-    arriving: HostCopy | None = None
-
-    def follow(self, group: Group, rate: float, decay: float, tensors: Sequence[Tensor]) -> None:
-        """Count a step, and measure if that is due. A result from a GPU is read at the next step."""
-        if self.arriving is not None:
-            self.value, self.arriving = self.arriving.means()["factor"], None
-        self.num_steps += 1
-        if self.probes and not 1 / RATE_CHANGE_MAX <= rate / self.rate <= RATE_CHANGE_MAX:
-            self.value, self.due_step = 0.0, 0
-        if self.num_steps < self.due_step:
-            return
-        self.rate, self.due_step = rate, self.num_steps + min(INTERVAL_STEPS_MAX, INTERVAL_SHARE * self.num_steps)
-        try:
-            self.probes = self.probes or self.make_probes(group, tensors[0])
-            measured = reduce(torch.minimum, (one.measure(group, rate, decay, tensors) for one in self.probes))
-            if is_copied(tensors[0], self.optimizers, self.probes[0].state_keys):
-                measured = torch.zeros_like(measured)  # a wrapper such as Lookahead takes back a part of the decay
-        except Exception:  # noqa: BLE001 - another library's optimizer may fail in any way without its model
-            self.value, self.probes, self.due_step = 0.0, (), math.inf
-            return
-        if measured.is_cpu:
-            self.value = float(measured)
-        else:
-            self.arriving = HostCopy({"factor": measured}, {"factor": 1})
+    module = getattr(type(optimizer), "step", optimizer).__module__
+    if module == "torch.optim.sgd":
+        momentum = float(group["momentum"])
+        return (1 - float(group["dampening"])) / (1 - momentum) if 0 < momentum < 1 else 1.0
+    if module in ADAPTIVE:
+        return float(group.get("decoupled_weight_decay", False))
+    return 1.0 if module in DECOUPLED or module == "torch.optim.adamw" else None  # AdamW has its own step in torch 2.6
 
 
-class DecayWatch:
-    """Adds up the decay of the optimizers' steps. Use it only on the training thread."""
+class _Watched:
+    """One optimizer, and its steps that are not counted yet."""
 
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        self._optimizers = optimizers
-        self._slots: dict[int, int] = {}
-        """The ID of a synchronised parameter -> its `tensor_slot`."""
-        self._factors: dict[Hashable, _Factor] = {}
-        self._factor_of: dict[int, _Factor] = {}
-        """By the ID of a parameter, from its first step with a decay."""
-        self._steps: list[Step] = []
-        self._late: tuple[list[Step], HostCopy] | None = None
-        """Steps that wait for numbers from a GPU."""
-        self._may_communicate = True
+    def __init__(self, optimizer: Optimizer, slots: Mapping[int, int]) -> None:
+        self.optimizer = optimizer
+        self.thinner: DecayThinner | None = None
+        self.steps: list[Step] = []
+        self.is_reported = False
+        self.has_stepped = False
+        """Since the last look for unseen steps."""
+        self._slots = slots
+        inner = [one for one, _ in nested_optimizers([optimizer])[1:]]
+        self._others = {id(one) for held in inner for group in held.param_groups for one in group["params"]}
+        """The tensors of the optimizers that this one wraps."""
         self._is_in_step = False
-        self._hooks: list[RemovableHandle] = []
-
-    def start(self, manifest: Manifest, parameters: Mapping[str, Tensor]) -> None:
-        """Watch the synchronised parameters that this process holds.
-
-        Call it before `StepScaler.start`, so that its hooks see the scaled rates.
-        """
-        count = manifest.num_parameter_fragments
-        self._slots = {
-            id(parameter): tensor_slot(fragment, index, count)
-            for fragment in range(count)
-            for index, one in enumerate(manifest.slices(fragment))
-            if (parameter := parameters.get(one.name)) is not None
-        }
-        inner = [
-            one for one, is_wrapper in nested_optimizers(self._optimizers) if not is_wrapper and with_step_hooks(one)
-        ]
-        for optimizer in inner:
+        self._hooks = []
+        if hasattr(optimizer, "_optimizer_step_post_hooks"):
             self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
             self._hooks.append(optimizer.register_step_post_hook(self._after_step))
-        if dist.is_available() and dist.is_initialized():  # ranks that divide the tensors have different probes
-            held = {id(one) for optimizer in inner for group in optimizer.param_groups for one in group["params"]}
-            num_tensors = sum(len(manifest.slices(fragment)) for fragment in range(count))
-            self._may_communicate = len(held & self._slots.keys()) == num_tensors
+
+    @property
+    def decays(self) -> bool:
+        return any(map(self.is_lengthened, self.optimizer.param_groups))
+
+    def is_lengthened(self, group: Group) -> bool:
+        """Return whether this optimizer shrinks synchronised tensors of the group."""
+        return (
+            _has_decay(group)
+            and decay_factor(self.optimizer, group) != 0
+            and any(id(one) in self._slots for one in group["params"])
+            and (not self._others or self._others.isdisjoint(map(id, group["params"])))
+        )
+
+    def unseen_share(self) -> float:
+        """Return the highest share that a step takes, if the steps run no hooks. It may wait for a GPU."""
+        if self.has_stepped:
+            return 0.0
+        return max(
+            (
+                (decay_factor(self.optimizer, group) or 1) * float(group["lr"] * group["weight_decay"])
+                for group in self.optimizer.param_groups
+                if (group.get("capturable") or not self._hooks) and self.is_lengthened(group) and group.get("lr")
+            ),
+            default=0.0,
+        )
 
     def close(self) -> None:
-        """Remove the hooks, and free the probes. Idempotent."""
-        while self._hooks:
-            self._hooks.pop().remove()
-        self._factors.clear()
-        self._factor_of.clear()
-
-    def take(self) -> StepDecay:
-        """Return the decay since the last call. Call it on all ranks.
-
-        A step whose rate or flag is on a GPU counts one call later, when they have arrived. All ranks lag alike.
-        """
-        taken: defaultdict[int, float] = defaultdict(float)
-        steps, late, self._steps, self._late = self._steps, self._late, [], None
-        if late is not None:
-            self._count(late[0], late[1].means(), taken)
-        numbers = [one for _, flag, groups in steps for one in (flag, *(n for group in groups for n in group[1:3]))]
-        if far := {str(id(one)): one.reshape(()) for one in numbers if _is_far(one)}:
-            self._late = steps, HostCopy(far, dict.fromkeys(far, 1))
-        else:
-            self._count(steps, {}, taken)
-        return taken
+        if self.thinner is not None:
+            self.thinner.close()
+        for hook in self._hooks:
+            hook.remove()
 
     def _before_step(self, *_: object) -> None:
         self._is_in_step = True
@@ -153,45 +117,155 @@ class DecayWatch:
         if not self._is_in_step:  # a subclass's step may run the hooks again
             return
         self._is_in_step = False
-        groups: list[GroupStep] = [
-            (group, group["lr"], decay, [(one, _has_dense_gradient(one)) for one in group["params"]])
-            for group in optimizer.param_groups
-            if group.get("lr") is not None and (isinstance(decay := group.get("weight_decay"), Tensor) or decay)
+        groups = [
+            (group, group["lr"], group["weight_decay"], [one for one in group["params"] if one.grad is not None])
+            for group in (optimizer.param_groups if self.is_reported else ())
+            if _has_decay(group)
         ]
-        step: list[Step] = [(optimizer, getattr(optimizer, "found_inf", 0), groups)] if groups else []
-        self._steps = step if torch.compiler.is_compiling() else self._steps + step
+        step = [(getattr(optimizer, "found_inf", 0) if groups else 0, groups)]
+        self.steps = step if torch.compiler.is_compiling() else self.steps + step
 
-    def _count(self, steps: Sequence[Step], arrived: Mapping[str, float], taken: defaultdict[int, float]) -> None:
+
+class DecayWatch:
+    """Counts or thins the decay of the optimizers' steps. Use it only on the training thread."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = optimizers
+        self._slots: dict[int, int] = {}
+        """The ID of a synchronised parameter -> its `tensor_slot`."""
+        self._watched: list[_Watched] = []
+        self._late: tuple[list[tuple[Optimizer, Step]], HostCopy] | None = None
+        """Steps that wait for numbers from a GPU."""
+        self._lengthening = 1.0
+        self._thins = False
+        self._num_steps = 0
+        self._checked_progress: float | None = None
+        self._unseen = 0.0
+        """The sum of the shares that unseen steps took while the outer multiplied them."""
+
+    def start(self, manifest: Manifest, parameters: Mapping[str, Tensor]) -> None:
+        """Watch the synchronised parameters that this process holds.
+
+        Call it before `StepScaler.start`, so that its hooks see the scaled rates.
+        """
+        count, dtypes = manifest.num_parameter_fragments, {one.name: one.dtype for one in manifest.tensors}
+        slots = {
+            one.name: tensor_slot(fragment, index, count)
+            for fragment in range(count)
+            for index, one in enumerate(manifest.slices(fragment))
+        }
+        self._slots = {id(parameters[name]): slot for name, slot in slots.items() if name in parameters}
+        is_exact = all(dtypes[name] in EXACT_DTYPES for name in slots)
+        for optimizer, is_wrapper in nested_optimizers(self._optimizers):
+            groups = getattr(optimizer, "param_groups", None)
+            if groups is None:
+                continue
+            watched = _Watched(optimizer, self._slots)
+            if is_wrapper and not watched.decays:
+                watched.close()
+                continue
+            watched.is_reported = is_exact and all(decay_factor(optimizer, group) is not None for group in groups)
+            self._watched.append(watched)
+
+    def close(self) -> None:
+        """Remove the hooks. Idempotent."""
+        while self._watched:
+            self._watched.pop().close()
+        if self._thins:
+            self._thins = False
+            private_names.dynamo_config.cache_size_limit //= 2
+
+    def follow(
+        self, lengthening: float, progress: Callable[[], float], *, has_copies: bool = False, may_refuse: bool = True
+    ) -> None:
+        """Adopt the state of the run after a step. All ranks must get the same.
+
+        Args:
+            lengthening: The result of `decay_lengthening` for the newest version.
+            progress: Returns the finished share of the run.
+            has_copies: Whether an optimizer keeps copies of the parameters. It may return to them, as Lookahead does.
+            may_refuse: False for a run of an earlier release.
+
+        Raises:
+            UsageError: If a decay can be neither reported nor thinned, and would be harmful.
+        """
+        self._lengthening = lengthening
+        for one in self._watched if has_copies else ():
+            one.is_reported = False
+        self._num_steps += 1
+        if may_refuse and not self._num_steps % CHECK_STEPS:
+            self._check_unseen(progress())
+
+    def take(self) -> StepDecay:
+        """Return the decay to report since the last call, and plan the next steps. Call it on all ranks.
+
+        A step whose rate or flag is on a GPU counts one call later, when they have arrived. All ranks lag alike.
+        """
+        taken: defaultdict[int, float] = defaultdict(float)
+        late, self._late = self._late, None
+        if late is not None:
+            self._count(late[0], late[1].means(), taken)
+        steps = [(one.optimizer, step) for one in self._watched for step in self._take_steps(one)]
+        numbers = [one for _, (flag, groups) in steps for one in (flag, *(n for group in groups for n in group[1:3]))]
+        if far := {str(id(one)): one.reshape(()) for one in numbers if _is_far(one)}:
+            self._late = steps, HostCopy(far, dict.fromkeys(far, 1))
+        else:
+            self._count(steps, {}, taken)
+        return taken
+
+    def _take_steps(self, watched: _Watched) -> list[Step]:
+        steps, watched.steps = watched.steps, []
+        if not steps:
+            return steps
+        watched.has_stepped = True
+        if watched.thinner is None and not watched.is_reported and self._lengthening > 1 and watched.decays:
+            if not self._thins:
+                self._thins = True
+                private_names.dynamo_config.cache_size_limit *= 2  # a compiled update may need a graph for each decay
+            nested = [one for one, _ in nested_optimizers(self._optimizers)]
+            callers = [one for one in nested if any(held is watched.optimizer for held, _ in nested_optimizers([one]))]
+            watched.thinner = DecayThinner(watched.optimizer, callers, watched.is_lengthened)
+        if watched.thinner is not None:
+            watched.thinner.plan(len(steps), self._lengthening)
+        return steps
+
+    def _count(
+        self, steps: Sequence[tuple[Optimizer, Step]], arrived: Mapping[str, float], taken: defaultdict[int, float]
+    ) -> None:
         def read(number: Any) -> float:
-            if _is_far(number):
-                return arrived[str(id(number))]
-            return float(number) if hasattr(number, "__float__") else 0.0
+            return arrived[str(id(number))] if _is_far(number) else float(number)
 
-        for optimizer, is_skipped, groups in steps:
-            stepped: defaultdict[_Factor, list[tuple[Tensor, bool, Group, float, float]]] = defaultdict(list)
-            for group, own_rate, own_decay, tensors in () if read(is_skipped) else groups:
-                rate, decay = read(own_rate), read(own_decay)
-                for one, has_gradient in tensors if rate * decay > 0 else ():
-                    if id(one) in self._slots:
-                        factor = self._factor_of.get(id(one)) or self._find_factor(optimizer, group, rate, decay, one)
-                        stepped[factor].append((one, has_gradient, group, rate, decay))
-            for factor, members in stepped.items():
-                factor.follow(*members[0][2:], [member[0] for member in members])
-                for one, has_gradient, _, rate, decay in members:
-                    if has_gradient:
-                        share = factor.value * rate * decay
-                        taken[self._slots[id(one)]] -= math.log1p(-share) if 0 < share < 1 else 0.0
+        for optimizer, (is_skipped, groups) in steps:
+            for group, rate, decay, tensors in () if is_skipped is not None and read(is_skipped) else groups:
+                if 0 < (share := (decay_factor(optimizer, group) or 0) * read(rate) * read(decay)) < 1:
+                    amount = -math.log1p(-share)
+                    for slot in map(self._slots.get, map(id, tensors)):
+                        if slot is not None:
+                            taken[slot] += amount
 
-    def _find_factor(self, optimizer: Optimizer, group: Group, rate: float, decay: float, tensor: Tensor) -> _Factor:
-        new = _Factor(partial(new_probes, optimizer, may_communicate=self._may_communicate), self._optimizers)
-        key = kind_of(optimizer, group, rate, decay), role_of(tensor)
-        found = self._factor_of[id(tensor)] = self._factors.setdefault(key, new)
-        return found
+    def _check_unseen(self, progress: float) -> None:
+        """Estimate the whole run's unseen decay, as if the rate fell to 0 from now on."""
+        before, self._checked_progress = self._checked_progress, progress
+        shares = [one.unseen_share() if self._lengthening > 1 else 0.0 for one in self._watched]
+        for one in self._watched:
+            one.has_stepped = False
+        if not (share := max(shares, default=0.0)):
+            return
+        self._unseen += CHECK_STEPS * share
+        num_left = CHECK_STEPS * (1 - progress) / (progress - before) if before and progress > before else 0.0
+        if (total := self._unseen + share * num_left / 2) > HARMFUL_DECAY:
+            name = type(self._watched[shares.index(share)].optimizer).__name__
+            raise UsageError(
+                f"The steps of {name} run no optimizer hooks, as in a CUDA graph, so the outer would multiply its "
+                f"weight decay by about {self._lengthening:.1f}. Learning rate x weight decay x steps comes to about "
+                f"{total:.2g} in this run, and above {HARMFUL_DECAY} that raises the loss. Call the step of a "
+                'torch.optim.Optimizer outside the graph, or begin a new run with sync=SyncSettings(merge_rule="mean", '
+                "outer_learning_rate=1, outer_momentum=0)."
+            )
 
 
-def _has_dense_gradient(tensor: Tensor) -> bool:
-    """With a sparse one, an optimizer decays only the rows that it has."""
-    return (gradient := tensor.grad) is not None and gradient.layout == torch.strided
+def _has_decay(group: Group) -> bool:
+    return isinstance(decay := group.get("weight_decay"), Tensor) or (isinstance(decay, int | float) and decay > 0)
 
 
 def _is_far(number: object) -> bool:

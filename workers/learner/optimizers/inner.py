@@ -77,6 +77,14 @@ class InnerOptimizers:
                 stack.enter_context(copies.following(parameters))
             yield
 
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Enclose `load` and the restoring of the parameters, so that copies which were not saved follow."""
+        with ExitStack() as stack:
+            for copies in self._copies.values():
+                stack.enter_context(copies.restoring())
+            yield
+
     def forget(self, parameters: Sequence[nn.Parameter]) -> None:
         """Clear the state of these parameters."""
         for copies in self._copies.values():

@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial, wraps
+from collections.abc import Iterable, Sequence
 from numbers import Real
-from types import MethodType
 from typing import Any, Final
 
 from torch import Tensor
@@ -23,6 +21,7 @@ from torch.optim import Optimizer
 from isles.proto.run.manifest import Manifest
 from isles.workers.learner.optimizers.copies import nested_optimizers, with_step_hooks
 from isles.workers.learner.optimizers.inner import uses_muon
+from isles.workers.learner.optimizers.step_hooks import StepHooks
 
 SPECTRAL_STEP_MAX: Final = 0.1
 """Limit of the scaled rate times the width. The best rates of the measured models gave 0.2 to 0.4."""
@@ -43,31 +42,6 @@ def rate_limit(manifest: Manifest) -> float:
     ]
     widths = [math.sqrt(math.prod(sorted(shape)[-2:])) for shape in shapes if len(shape) > 1]
     return min(RATE_MAX, SPECTRAL_STEP_MAX / max(1.0, statistics.median(widths or [1.0])))
-
-
-def _add_cleanup(optimizer: Optimizer, cleanup: Callable[[], None]) -> Callable[[], None]:
-    """Make `optimizer.step` call `cleanup` even after an error, when torch runs no hook. Return what undoes this."""
-    attributes = vars(optimizer)
-    step: Callable[..., Any] = optimizer.step
-    was_patched = "step" in attributes
-    function = getattr(step, "__func__", step)
-    is_bound = getattr(step, "__self__", None) is optimizer
-
-    @wraps(function)  # schedulers look for their mark, and GradScaler reads the signature
-    def guarded(owner: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
-        try:  # `owner` may be a deep copy
-            return function(owner, *args, **kwargs) if is_bound else step(*args, **kwargs)
-        finally:
-            cleanup()
-
-    def undo() -> None:
-        if attributes.get("step") is method:  # otherwise a scheduler has wrapped it since
-            del attributes["step"]
-            if was_patched:
-                attributes["step"] = step
-
-    method = attributes["step"] = MethodType(guarded, optimizer)
-    return undo
 
 
 class StepScaler:
@@ -91,7 +65,7 @@ class StepScaler:
         self._local_ids: set[int] = set()
         self._split: list[tuple[Optimizer, dict[str, Any], list[Tensor]]] = []
         """Each group that is split at the moment, with its optimizer and all its tensors."""
-        self._undo: list[Callable[[], None]] = []
+        self._hooks = StepHooks(self._scale, self._restore)
 
     def start(self, limit: float, local_tensors: Iterable[Tensor] = ()) -> None:
         """Scale all but `local_tensors` up to the rate `limit`, unless one of the optimizers is of another kind."""
@@ -105,11 +79,7 @@ class StepScaler:
         if not is_adam or uses_muon(self._optimizers) or None in hookable:
             return
         self._limit = limit
-        for optimizer in filter(None, hookable):
-            self._undo.append(optimizer.register_step_pre_hook(self._before_step).remove)
-            self._undo.append(optimizer.register_step_post_hook(self._restore).remove)
-        # Wrappers too: with a GradScaler, Accelerate calls the inner step as it was before this.
-        self._undo += [_add_cleanup(optimizer, self._restore) for optimizer, _ in nested if hasattr(optimizer, "step")]
+        self._hooks.install(filter(None, hookable), (optimizer for optimizer, _ in nested))
 
     def follow(self, num_learners: float, peak: float) -> None:
         """Adopt the run's effective number of learners and its peak rate."""
@@ -117,9 +87,7 @@ class StepScaler:
 
     def close(self) -> None:
         """Stop scaling. Idempotent."""
-        self._restore()
-        while self._undo:
-            self._undo.pop()()
+        self._hooks.close()
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
@@ -131,30 +99,11 @@ class StepScaler:
         values = [group.get(key, 0.0) for group in groups if self._is_shared(group) for key in keys]
         return max([0.0, *(float(value) for value in values if isinstance(value, Real) and value < math.inf)])
 
-    def _before_step(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        """Scale the rates, and keep them from the step's closure. `args` begins with the optimizer."""
-        self._scale(optimizer)
-        if self._unscaled and callable(closure := kwargs.get("closure")):
-            return args, {**kwargs, "closure": partial(self._call_unscaled, optimizer, closure)}
-        if self._unscaled and len(args) == 2 and callable(args[1]):
-            return (args[0], partial(self._call_unscaled, optimizer, args[1])), kwargs
-        return None
-
-    def _call_unscaled(self, optimizer: Optimizer, closure: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Lightning runs `training_step` and several hooks in the closure. They may log, set or schedule the rate."""
-        self._restore()
-        loss = closure(*args, **kwargs)
-        self._scale(optimizer)
-        return loss
-
-    def _scale(self, optimizer: Optimizer) -> None:
-        self._restore()  # a subclass's step may run the hooks again
+    def _scale(self, optimizer: Optimizer) -> bool:
         used = self._highest(optimizer.param_groups, "lr")
         self.peak = max(self.peak, used, self._highest(self._groups(), *DECLARED_KEYS))
         if not (shared := [group for group in optimizer.param_groups if self._is_shared(group)]):
-            return
+            return False
         scalable = [group for group in shared if isinstance(group["lr"], Real)]
         self.factor_max = max(1.0, self._limit / self.peak) if scalable and self.peak else 1.0
         self.factor = max(1.0, min(self.num_learners, self.factor_max))
@@ -163,6 +112,7 @@ class StepScaler:
             rate, scaled = group["lr"], float(group["lr"]) * self.factor
             self._unscaled.append((group, rate, scaled))
             group["lr"] = scaled
+        return bool(self._unscaled)
 
     def _split_off_local(self, optimizer: Optimizer, group: dict[str, Any]) -> None:
         """Move a group's local tensors into a new group for one step.
@@ -177,7 +127,7 @@ class StepScaler:
             optimizer.param_groups.append({**group, "params": kept})
             group["params"] = [tensor for tensor in tensors if id(tensor) not in self._local_ids]
 
-    def _restore(self, *_: object) -> None:
+    def _restore(self) -> None:
         while self._split:
             optimizer, group, tensors = self._split.pop()
             group["params"] = tensors

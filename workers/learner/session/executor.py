@@ -29,7 +29,6 @@ from isles.workers.learner.comm.queues import DropPayload, FetchVersion, Mailbox
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.sync.costs import Measure
-from isles.workers.learner.sync.decay import NO_DECAY
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.sync.events import (
     ApplyVersion,
@@ -178,8 +177,6 @@ class SyncExecutor:
             self.deltas.observe_step()
         else:
             self._check_buffers()
-        if step.decay and any(self._optimizers.is_copy_by_key.values()):  # Lookahead, for one, undoes part of the decay
-            step.decay = NO_DECAY
         if not self._machine.count_step(step):
             self.dispatch(Boundary())
             self._await_versions()
@@ -441,7 +438,8 @@ class SyncExecutor:
                 f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder. "
                 f"{KEEP_LEDGER}"
             )
-        differences = self._restore_model(checkpoint if unshard is None else unshard(checkpoint))
+        with self._optimizers.restoring():
+            differences = self._restore_model(checkpoint if unshard is None else unshard(checkpoint))
         for text in dict.fromkeys(differences):
             self._log.warning("optimizer.differs", learner=checkpoint.learner, text=text)
         for state in self._machine.fragments:

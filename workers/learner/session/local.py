@@ -175,6 +175,12 @@ class LocalSession(LearnerSession):
                 "drift apart. Start the Learner after DistributedDataParallel, fully_shard or accelerator.prepare."
             )
         self.take_step(report())
+        self.follow_decay(self.view, self.record)
+
+    def follow_decay(self, view: View, record: RunRecord) -> None:
+        """Tell this rank's `decay` the state of the run after a step."""
+        has_copies, may_refuse = view.has_parameter_copies, record.has_strict_checks
+        self.decay.follow(view.decay_lengthening, lambda: view.progress, has_copies=has_copies, may_refuse=may_refuse)
 
     def take_step(self, step: StepReport) -> None:
         """Record one inner step of the whole learner."""

@@ -129,6 +129,15 @@ class View:
         return (1.0, 0.0) if scaling is None else (scaling.num_learners, scaling.peak_rate)
 
     @property
+    def decay_lengthening(self) -> float:
+        """For `DecayWatch.follow`, like the next. `Learner` has no such properties."""
+        return self._parts.comm_thread.decay_lengthening
+
+    @property
+    def has_parameter_copies(self) -> bool:
+        return any(self._parts.executor.is_copy_by_key.values())
+
+    @property
     def seconds_blocked(self) -> float:
         return self._parts.own_progress.seconds_blocked
 

@@ -18,8 +18,8 @@ STILL_SHARE: Final = 0.25
 """A row that has only shrunk, by less than this share of its decay, is still: it may be restored after each report."""
 CHUNK_ROWS: Final = 1 << 14
 """Rows judged at a time, to bound the memory."""
-ROUNDING: Final = {"bfloat16": 2.0**-8, "float16": 2.0**-11}
-"""How far a weight may differ from a version's value, relatively, without having moved. Other types have 2^-22."""
+ROUNDING: Final = 2.0**-22
+"""How far a weight may differ from a version's value, relatively, without having moved."""
 
 
 def confirm_decay(
@@ -27,27 +27,25 @@ def confirm_decay(
 ) -> Decay:
     """Return the decay that the delta `anchor - theta + residual` bears out.
 
-    A tensor with a still row or column gets none, since the outer would enlarge it. The script may have restored it,
-    or it had no gradient and its decay was rounded away.
+    A tensor with a still row or column gets none, since the outer would enlarge it. The script may have restored it.
     """
     if not any(decay):
         return decay
-    rounding = {one.name: ROUNDING.get(one.dtype, 2.0**-22) for one in manifest.tensors}
     vectors = [theta, anchor] if residual is None else [theta, anchor, residual]
     return tuple(
-        amount if amount and not _has_still_part(one, -math.expm1(-amount), rounding[one.name], vectors) else 0.0
+        amount if amount and not _has_still_part(one, -math.expm1(-amount), vectors) else 0.0
         for amount, one in zip(decay, manifest.slices(fragment), strict=False)
     )
 
 
-def _has_still_part(tensor: TensorSlice, share: float, rounding: float, vectors: Sequence[Vector]) -> bool:
+def _has_still_part(tensor: TensorSlice, share: float, vectors: Sequence[Vector]) -> bool:
     width = max(1, math.prod(tensor.shape[1:]))  # each value of a vector is a row
     tables = [vector[tensor.start : tensor.stop].reshape(-1, width) for vector in vectors]
     views = [tables, [table.T for table in tables]] if len(tables[0]) >= ROW_VALUES else [tables]
-    return any(_has_still_row([table[:, :ROW_VALUES] for table in view], share, rounding) for view in views)
+    return any(_has_still_row([table[:, :ROW_VALUES] for table in view], share) for view in views)
 
 
-def _has_still_row(tables: Sequence[Vector], share: float, rounding: float) -> bool:
+def _has_still_row(tables: Sequence[Vector], share: float) -> bool:
     shrinking_max = STILL_SHARE * share if tables[0].shape[1] == ROW_VALUES else 0.0
     for first, last in spans(len(tables[0]), CHUNK_ROWS):
         theta, *before = (table[first:last] for table in tables)
@@ -55,6 +53,6 @@ def _has_still_row(tables: Sequence[Vector], share: float, rounding: float) -> b
             moved = sum(before) - theta
             shrinking = (moved * theta).sum(axis=1) / np.square(theta).sum(axis=1)
             moved -= shrinking.clip(0, shrinking_max)[:, None] * theta
-            if (np.abs(moved).max(axis=1) < rounding * np.abs(theta).max(axis=1)).any():
+            if (np.abs(moved).max(axis=1) < ROUNDING * np.abs(theta).max(axis=1)).any():
                 return True
     return False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Any
 
 from bitsandbytes.optim import AdamW8bit
@@ -11,8 +10,6 @@ from torch import Tensor, nn
 
 class AdamW8bitWithEmbeddings(AdamW8bit):  # type: ignore[misc]
     """Keeps 32-bit state for embeddings, as transformers does: their rare rows make 8-bit state unstable."""
-
-    _embeddings: Collection[Tensor] = frozenset()  # for `DecayProbe`, whose instances have no model
 
     def __init__(self, model: nn.Module, groups: list[dict[str, Any]], **options: Any) -> None:
         super().__init__(groups, **options)

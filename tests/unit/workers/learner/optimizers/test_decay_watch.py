@@ -1,31 +1,24 @@
-"""A learner reports the decay that its optimizer really applied, whatever its rule, and never much more."""
+"""A learner reports the decay that it knows exactly, and thins any other."""
 
-import copy
 import math
-import random
-from collections import Counter
 from functools import partial
 
-import numpy as np
 import pytest
 import torch
-from torch import distributed as dist
 from torch import nn, optim
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from isles.proto.errors import UsageError
+from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run.manifest import Manifest, TensorSpec
-from isles.workers.learner.optimizers.decay_probe import DecayProbe
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler
-from isles.workers.learner.sync.decay import add_steps, join_ranks
+from isles.workers.learner.sync.decay import add_steps, decay_lengthening, join_ranks
 from isles.workers.trainer.optim.muon import Muon
 
 RATE, DECAY = 0.002, 0.1
 
 
 class Lion(optim.Optimizer):
-    """Needs its rate as an argument. Subclasses change how a weight moves."""
-
     def __init__(self, params, lr, weight_decay):
         super().__init__(params, {"lr": lr, "weight_decay": weight_decay})
 
@@ -33,151 +26,70 @@ class Lion(optim.Optimizer):
     def step(self, closure=None):
         for group in self.param_groups:
             for one in (one for one in group["params"] if one.grad is not None):
-                self.move(one, group["lr"], group["weight_decay"] * getattr(one, "decay_multiplier", 1))
+                self.move(one, group["lr"], group["weight_decay"])
 
     def move(self, weight, rate, decay):
+        assert decay, "LAMB has another rule without a decay"
         weight.sub_(rate * (weight.grad.sign() + decay * weight))
 
 
-class Cautious(Lion):
-    def move(self, weight, rate, decay):
-        super().move(weight, rate, decay * (weight * weight.grad > 0))
-
-
-class UnscaledDecay(Lion):
-    """Its decay does not depend on the rate."""
-
-    def move(self, weight, rate, decay):
-        super().move(weight, rate, decay / 100 / rate)
-
-
-class Corrected(Lion):
-    """Its decay has the factor rate / peak rate."""
-
-    def move(self, weight, rate, decay):
-        super().move(weight, rate, decay * rate / self.defaults["lr"])
-
-
-class IdleAtFirst(Lion):
-    """Like SOAP and ADOPT."""
-
-    def move(self, weight, rate, decay):
-        if self.state[weight]:
-            super().move(weight, rate, decay)
-        self.state[weight]["has_begun"] = True
-
-
-class ClippedLamb(Lion):
-    """Like timm's, it has a trust ratio only if it has a decay."""
-
-    def move(self, weight, rate, decay):
-        trust = (weight.norm() / (weight.grad.sign() + decay * weight).norm()).clamp(max=1) if decay else 1
-        super().move(weight, rate * trust, decay)
-
-
-class Projected(Lion):
-    """Like AdamP, it weakens the decay where the gradient is orthogonal to each row."""
-
-    def move(self, weight, rate, decay):
-        is_orthogonal = torch.cosine_similarity(weight, weight.grad).abs().max() < 0.01
-        super().move(weight, rate, decay * (0.1 if is_orthogonal else 1))
-
-
-class Stochastic(Lion):
-    """Rounds its result to bfloat16 at random."""
-
-    def move(self, weight, rate, decay):
-        exact = weight.float() * (1 - rate * decay) - rate * weight.grad.sign()
-        bits = exact.view(torch.int32) + torch.randint(1 << 16, weight.shape, dtype=torch.int32)
-        weight.copy_((bits & -(1 << 16)).view(torch.float32))
-
-
-class NeedsItsModel(Lion):
-    def __init__(self, params, **settings):
-        super().__init__(params, **settings)
-        self.names = dict.fromkeys(params, "name")
-
-    def move(self, weight, rate, decay):
-        assert weight in self.names
-        super().move(weight, rate, decay)
-
-
-class MasterWeights(Lion):
-    def move(self, weight, rate, decay):
-        exact = self.state[weight].setdefault("master", weight.detach().float().flatten().clone())
-        exact.sub_(rate * (weight.grad.flatten().sign() + decay * exact))
-        weight.copy_(exact.view(weight.shape))
-
-
-class HiddenMasterWeights(Lion):
-    def __init__(self, params, **settings):
-        super().__init__(params, **{"lr": RATE, "weight_decay": DECAY} | settings)
-        self.masters = {one: one.detach().clone() for one in self.param_groups[0]["params"]}
-
-    def move(self, weight, rate, decay):
-        weight.copy_(self.masters[weight].mul_(1 - rate * decay))
-
-
-class Ranger(Lion):
-    """Goes back halfway to its slow weights at every sixth step."""
-
-    def move(self, weight, rate, decay):
-        state = self.state[weight]
-        slow, state["step"] = state.setdefault("slow", weight.clone()), state.get("step", 0) + 1
-        super().move(weight, rate, decay)
-        if state["step"] % 6 == 0:
-            weight.copy_(slow.lerp_(weight, 0.5))
-
-
-class Averaging(Lion):
-    """Keeps a copy that has no effect on the steps."""
-
-    def move(self, weight, rate, decay):
-        self.state[weight].setdefault("mean", weight.clone()).lerp_(weight, 0.01)
-        super().move(weight, rate, decay)
-
-
-class Lookahead(optim.Optimizer):
-    """A wrapper that goes back halfway to its slow weights."""
+class Wrapper(optim.Optimizer):
+    """Shares the groups of an AdamW, and has no hooks."""
 
     def __init__(self, params, **settings):
         self.inner = optim.AdamW(params, **settings)
-        self.param_groups, self.state = self.inner.param_groups, {one: {"old": one.data.clone()} for one in params}
+        self.param_groups = self.inner.param_groups
 
     def step(self):
         self.inner.step()
-        for one, state in self.state.items():
-            one.data.copy_(state["old"].lerp_(one.data, 0.5))
 
 
-class Sam(Lookahead):
-    """Its copy only undoes a trial step."""
+class Composite(Lion):
+    """Moves the first tensor itself, and leaves the others to an AdamW."""
+
+    def __init__(self, params, **settings):
+        super().__init__(params[:1], **settings)
+        self.inner = optim.AdamW(params[1:], **settings)
 
     def step(self):
-        for one, state in self.state.items():
-            one.data = state["old"] = one.data.clone()
+        super().step()
         self.inner.step()
 
 
-class Subclass(optim.AdamW):
+class Renamed(optim.AdamW):
+    pass
+
+
+class Counting(optim.AdamW):
+    num_calls = 0
+
     def step(self, closure=None):
+        Counting.num_calls += 1
         return super().step(closure)
 
 
-def watch_of(optimizer, weights, num_fragments=1):
-    specs = [TensorSpec(name, tuple(one.shape), "float32", "parameter") for name, one in weights.items()]
-    watch, manifest = DecayWatch([optimizer]), Manifest.build(specs, {}, num_fragments)
-    watch.start(manifest, weights)
-    return watch, manifest
+class Duck:
+    """No `Optimizer`, so it has no hooks."""
+
+    def __init__(self, params, **settings):
+        self.param_groups = [{"params": params, **settings}]
+
+
+@pytest.fixture(autouse=True)
+def _keep_the_limit_of_graphs():
+    with torch.compiler.config.patch(recompile_limit=torch.compiler.config.recompile_limit):
+        yield
 
 
 class Watched:
     """Matrices in two fragments, whose gradient is zero, so that only the decay moves them."""
 
-    def __init__(self, make, groups=list):
-        self.weights = {name: nn.Parameter(torch.ones(4, 4)) for name in "abc"}
-        self.optimizer = make(groups(self.weights.values()), lr=RATE, weight_decay=DECAY)
-        self.watch, self.manifest = watch_of(self.optimizer, self.weights, 2)
+    def __init__(self, make, groups=list, dtype="float32", decay=DECAY):
+        self.weights = {name: nn.Parameter(torch.ones(4, 4, dtype=getattr(torch, dtype))) for name in "abc"}
+        self.optimizer = make(groups(self.weights.values()), lr=RATE, weight_decay=decay)
+        self.manifest = Manifest.build([TensorSpec(name, (4, 4), dtype, "parameter") for name in "abc"], {}, 2)
+        self.watch = DecayWatch(self.optimizer if isinstance(self.optimizer, list) else [self.optimizer])
+        self.watch.start(self.manifest, self.weights)
 
     def give_gradients(self, names="abc"):
         for name, weight in self.weights.items():
@@ -201,29 +113,15 @@ class Watched:
         assert self.applied() == pytest.approx(expected, rel=2e-3)
         assert self.reported() == pytest.approx(expected, rel=2e-3)
 
-
-def shares(make, rate=RATE, decay=DECAY, dtype=torch.float32, num_steps=60, schedule=lambda step: 1):
-    """Train weights of size 0.03 on noise. Return the reported and the real decay, over the sum of rate times decay.
-
-    The real decay of a step is what the same step without it would have left.
-    """
-    source = torch.Generator().manual_seed(1)
-    weight, other = (nn.Parameter(0.03 * torch.randn(96, 96, generator=source).to(dtype)) for _ in range(2))
-    optimizer, plain = make([weight], lr=rate, weight_decay=decay), make([other], lr=rate, weight_decay=1e-12)
-    watch, _ = watch_of(optimizer, {"a": weight})
-    reported = real = due = 0.0
-    for step in range(num_steps):
-        first = weight.detach().clone().double()
-        other.data.copy_(weight)
-        weight.grad = (0.01 * torch.randn(96, 96, generator=source)).to(dtype)
-        other.grad = weight.grad.clone()
-        for one in (optimizer, plain):
-            one.param_groups[0]["lr"] = rate * schedule(step)
-            torch.manual_seed(step)
-            one.step()
-        real += (((other - weight).detach() * first).sum() / first.square().sum()).item()
-        reported, due = reported + sum(watch.take().values()), due + rate * schedule(step) * decay
-    return reported / due, real / due
+    def train_in_run(self, num_steps, lengthening=4, step=None, **state):
+        """Step as a learner does. Return the decay that each tensor has reported."""
+        self.give_gradients()
+        reports = []
+        for _ in range(num_steps):
+            self.watch.follow(lengthening, float, **state)
+            (step or self.optimizer.step)()
+            reports.append(self.reported())
+        return [sum(one) for one in zip(*reports, strict=True)]
 
 
 @pytest.mark.parametrize(
@@ -235,138 +133,158 @@ def shares(make, rate=RATE, decay=DECAY, dtype=torch.float32, num_steps=60, sche
         optim.Adafactor,
         optim.SGD,
         Muon,
-        Lion,
-        Subclass,
+        optim.Muon,
+        Renamed,
+        Wrapper,
     ],
 )
 def test_decoupled_decay_is_what_a_weight_without_a_gradient_loses(make):
     run = Watched(make)
-    run.train(20)
-    run.check([20 * RATE * DECAY] * 3)
-
-
-@pytest.mark.long
-def test_the_trainers_8_bit_adamw_is_measured():
-    from isles.workers.trainer.optim.adamw_8bit import AdamW8bitWithEmbeddings
-
-    run = Watched(partial(AdamW8bitWithEmbeddings, nn.Module()))
-    run.train(20)
-    run.check([20 * RATE * DECAY] * 3)
-
-
-@pytest.mark.parametrize(
-    ("make", "expected"),
-    [
-        (IdleAtFirst, 0.98),
-        (Cautious, 0.5),
-        (ClippedLamb, 0.03),
-        (UnscaledDecay, 5),
-        (optim.Muon, 1),
-        (Averaging, 1),
-        (Sam, 1),
-    ],
-)
-def test_another_rule_is_measured(make, expected):
-    reported, real = shares(make)
-    assert real == pytest.approx(expected, rel=0.1)
-    assert reported == pytest.approx(real, rel=0.05)
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_the_decay_of_master_weights_is_not_rounded_away(dtype):
-    assert shares(MasterWeights, dtype=dtype)[0] == pytest.approx(1, abs=0.15)
-
-
-@pytest.mark.parametrize("make", [HiddenMasterWeights, Ranger, Lookahead])
-def test_an_optimizer_that_returns_to_earlier_weights_reports_none(make):
-    assert shares(make)[0] == 0
-
-
-@pytest.mark.parametrize(("make", "before", "after"), [(UnscaledDecay, 0.01, 1), (Corrected, 1, 0.1)])
-def test_a_jump_of_the_rate_is_measured_at_once(make, before, after):
-    reported, real = shares(make, 0.01, num_steps=200, schedule=lambda step: before if step < 190 else after)
-    assert reported == pytest.approx(real, rel=1e-3)
-
-
-def test_a_corrected_decay_follows_the_schedule():
-    reported, real = shares(Corrected, 0.01, schedule=lambda step: 0.5 - step / 130)
-    assert real < 0.4
-    assert reported == pytest.approx(real, rel=0.03)
+    assert run.train_in_run(20) == pytest.approx([20 * RATE * DECAY] * 3, rel=2e-3)
+    assert run.applied() == pytest.approx([20 * RATE * DECAY] * 3, rel=2e-3)
 
 
 @pytest.mark.parametrize("options", [{}, {"nesterov": True}, {"dampening": 0.5}])
 def test_the_decay_of_sgd_is_lengthened_by_its_momentum(options):
-    reported, real = shares(partial(optim.SGD, momentum=0.8, **options))
-    assert real > 2
-    assert reported == pytest.approx(real, rel=0.03)
+    run = Watched(partial(optim.SGD, momentum=0.8, **options))
+    reported = run.train_in_run(150)
+    assert run.applied()[0] > 2 * 150 * RATE * DECAY
+    assert reported == pytest.approx(run.applied(), rel=0.03)
 
 
-@pytest.mark.parametrize("growth", [0.98, 1.02])
-def test_the_decay_through_a_momentum_follows_the_size_of_the_weights(growth):
-    run = Watched(partial(optim.SGD, momentum=0.9))
-    run.train(300)
-    run.reported()
-    for _ in range(100):
-        for weight in run.weights.values():
-            weight.data *= growth
-        run.train(1)
-        last = run.reported()[0]
-    assert last == pytest.approx(10 * RATE * DECAY, rel=0.02)
+@pytest.mark.parametrize("make", [optim.Adam, optim.NAdam, partial(optim.RMSprop, momentum=0.9), optim.Adagrad])
+def test_a_decay_that_is_a_term_of_the_loss_is_left_alone(make):
+    run, alone = Watched(make), Watched(make)
+    alone.watch.close()
+    alone.train(8)
+    assert (run.train_in_run(8), run.applied()) == ([0, 0, 0], alone.applied())
+
+
+@pytest.mark.parametrize("lengthening", [1, 1.25, 4, 10])
+@pytest.mark.parametrize("make", [Lion, Counting, optim.ASGD])
+def test_the_decay_of_an_unknown_rule_is_divided_by_what_the_outer_multiplies_it_with(make, lengthening):
+    run = Watched(make)
+    assert run.train_in_run(101, lengthening) == [0, 0, 0]
+    assert run.applied() == pytest.approx([100 * RATE * DECAY / lengthening] * 3, abs=1.2 * RATE * DECAY)
+    assert run.optimizer.param_groups[0]["weight_decay"] == DECAY
+
+
+@pytest.mark.long
+def test_so_is_that_of_the_trainers_8_bit_adamw():
+    from isles.workers.trainer.optim.adamw_8bit import AdamW8bitWithEmbeddings
+
+    run = Watched(partial(AdamW8bitWithEmbeddings, nn.Module()))
+    assert run.train_in_run(20) == [0, 0, 0]
+    assert run.applied() == pytest.approx([5 * RATE * DECAY] * 3, rel=2e-3)
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_16_bit_weights_decay_in_fewer_steps_which_round_as_on_one_machine(dtype):
+    """A quarter of this decay would be rounded away in bfloat16."""
+    run, alone = (Watched(partial(optim.AdamW, fused=True), dtype=dtype, decay=2.5) for _ in range(2))
+    alone.train(5)
+    assert run.train_in_run(20) == [0, 0, 0]
+    assert run.applied() == alone.applied() > [0, 0, 0]
+
+
+def test_a_wrapper_that_may_return_to_earlier_weights_has_its_decay_thinned():
+    run = Watched(Wrapper)
+    assert run.train_in_run(20, has_copies=True) == [0, 0, 0]
+    assert run.applied() == pytest.approx([5 * RATE * DECAY] * 3, rel=2e-3)
+
+
+def test_a_wrappers_own_decay_is_thinned_and_that_of_its_adamw_reported():
+    run, whole = Watched(Composite), 20 * RATE * DECAY
+    assert run.train_in_run(20) == pytest.approx([0, whole, whole], rel=2e-3)
+    assert run.applied() == pytest.approx([whole / 4, whole, whole], rel=2e-3)
+
+
+def test_a_group_of_local_tensors_keeps_its_whole_decay():
+    local = nn.Parameter(torch.ones(()))
+    local.grad = torch.zeros(())
+    run = Watched(Lion, groups=lambda weights: [{"params": list(weights)}, {"params": [local]}])
+    run.train_in_run(20)
+    assert -math.log(local.item()) == pytest.approx(4 * run.applied()[0], rel=2e-3)
+
+
+def test_the_whole_decay_returns_when_the_outer_no_longer_lengthens_the_deltas():
+    run = Watched(Lion)
+    run.train_in_run(2)
+    run.train_in_run(11, lengthening=1)
+    assert run.applied()[0] == pytest.approx(11 * RATE * DECAY, rel=2e-3)
+
+
+def test_only_the_script_calls_its_optimizers_step():
+    Counting.num_calls = 0
+    Watched(Counting).train_in_run(20)
+    assert Counting.num_calls == 20
+
+
+def test_the_script_sees_its_own_decay_in_a_closure_and_after_an_error():
+    run, seen = Watched(Counting), []
+    run.train_in_run(
+        20, step=lambda: run.optimizer.step(lambda: seen.append(run.optimizer.param_groups[0]["weight_decay"]))
+    )
+    assert seen == [DECAY] * 20
+    assert run.applied()[0] == pytest.approx(5 * RATE * DECAY, rel=2e-3)
+    run.train_in_run(1)
+    run.weights["a"].grad = run.weights["a"].grad.to_sparse()
+    with pytest.raises(RuntimeError, match="sparse"):
+        run.optimizer.step()
+    assert run.optimizer.state_dict()["param_groups"][0]["weight_decay"] == DECAY
+
+
+def test_thinning_outlasts_a_loaded_state_and_ends_with_the_watch():
+    run, limit = Watched(Lion), torch.compiler.config.recompile_limit
+    run.train_in_run(1)
+    run.optimizer.load_state_dict(run.optimizer.state_dict())
+    run.train_in_run(2)
+    assert run.applied()[0] == pytest.approx(RATE * DECAY, rel=2e-3)
+    run.watch.close()
+    run.train(1)
+    assert run.applied()[0] == pytest.approx(2 * RATE * DECAY, rel=2e-3)
+    assert ("step" in vars(run.optimizer), torch.compiler.config.recompile_limit) == (False, limit)
 
 
 @pytest.mark.parametrize(
-    ("make", "rate", "expected", "withheld"),
+    ("rule", "rate", "momentum", "weights", "expected"),
     [
-        (partial(optim.AdamW, fused=True), 2e-3, 0.9, 0),
-        (partial(optim.AdamW, fused=True), 3e-4, 0.6, 0.2),  # the largest weights keep less than typical ones
-        (partial(optim.AdamW, fused=True), 2e-6, 0, 0),
-        (optim.AdamW, 2e-3, 0, 0),
-        (Stochastic, 3e-4, 1, 0),
+        ("rda", 0.6, 0.7, [1, 1, 1, 1], 4),
+        ("rda", 0.6, 0.7, [1, 1e-3], 2),
+        ("rda", 0.15, 0.7, [1, 1], 1),
+        ("mean", 1.2, 0.5, [1, 1, 1, 1], 1),
+        ("rda", 0.7, None, [1, 1, 1, 1], 1),
     ],
 )
-def test_in_16_bits_only_the_decay_that_survives_rounding_counts(make, rate, expected, withheld):
-    reported, real = shares(make, rate, 0.3, torch.bfloat16)
-    assert real == pytest.approx(expected, abs=0.15)
-    assert reported == pytest.approx(real - withheld, abs=0.1)
+def test_the_lengthening_is_the_outers_gain_times_that_of_rda(rule, rate, momentum, weights, expected):
+    inputs = tuple(MergeInput.model_construct(weight=weight) for weight in weights)
+    recipe = MergeRecord.model_construct(ingredients=inputs, merge_rule=rule, learning_rate=rate, momentum=momentum)
+    assert decay_lengthening(recipe) == pytest.approx(expected)
 
 
-@pytest.mark.parametrize(("dtype", "expected"), [(torch.bfloat16, 0), (torch.float32, 1)])
-def test_no_decay_is_reported_that_the_largest_weights_lose_to_rounding(dtype, expected):
-    """The outer would enlarge them in every round."""
-    source = torch.Generator().manual_seed(1)
-    weights = {name: nn.Parameter(0.03 * torch.randn(96, 96, generator=source).to(dtype)) for name in "abcdef"}
-    weights["b"].data[5, 5] = 6
-    optimizer = optim.AdamW(weights.values(), 0.002, weight_decay=0.3, fused=True)
-    watch, _ = watch_of(optimizer, weights)
-    for _ in range(20):
-        for one in weights.values():
-            one.grad = torch.randn(96, 96, generator=source).to(dtype)
-        optimizer.step()
-    assert (weights["b"][5, 5] == 6) == (not expected)
-    assert max(watch.take().values()) == pytest.approx(expected * 20 * 0.002 * 0.3, abs=5e-4)
+def refused_step(run, lengthening=4, num_steps=10_000, **state):
+    """Return the step of the run at which it is refused, if any. The optimizer's steps are replayed unseen."""
+    for step in range(1, num_steps + 1):
+        try:
+            run.watch.follow(lengthening, lambda step=step: step / num_steps, **state)
+        except UsageError:
+            return step
+    return None
 
 
-@pytest.mark.parametrize("make", [optim.Adam, partial(optim.RMSprop, momentum=0.9), optim.Adagrad, Projected])
-def test_a_decay_that_depends_on_the_gradient_is_understated(make):
-    reported, real = shares(make, decay=0.01)
-    assert reported < 0.2 * real
+@pytest.mark.parametrize("make", [Duck, partial(optim.AdamW, capturable=True)])
+def test_a_harmful_decay_that_runs_no_hooks_is_refused_early(make):
+    assert refused_step(Watched(make)) == 128
+    assert refused_step(Watched(make, decay=DECAY / 100)) is None
+    assert refused_step(Watched(make), lengthening=1) is None
+    assert refused_step(Watched(make), may_refuse=False) is None
 
 
-def test_an_optimizer_that_cannot_step_without_its_model_reports_none():
-    run = Watched(NeedsItsModel)
-    run.train(3)
-    assert run.reported() == [0, 0, 0]
-
-
-def test_a_tensor_with_a_multiplier_of_its_own_is_measured_apart():
-    def groups(weights):
-        *others, last = weights
-        last.decay_multiplier = 3
-        return [*others, last]
-
-    run = Watched(Lion, groups=groups)
-    run.train(20)
-    run.check([0.004, 0.004, 0.012])
+def test_an_optimizer_that_rests_or_runs_its_hooks_is_not_refused():
+    assert refused_step(Watched(optim.AdamW)) is None
+    run = Watched(Lion, decay=1)
+    run.optimizer.param_groups[0]["capturable"] = True
+    assert run.train_in_run(200) == [0, 0, 0]
 
 
 def test_each_group_has_its_own_decay_and_a_tensor_without_a_gradient_none():
@@ -380,83 +298,12 @@ def test_each_group_has_its_own_decay_and_a_tensor_without_a_gradient_none():
     run.check([0.008, 0, 0.01])
 
 
-def test_a_sparse_gradient_has_no_decay_of_the_whole_tensor():
-    run = Watched(Lion)
-    run.give_gradients()
-    run.weights["b"].grad = run.weights["b"].grad.to_sparse()
-    run.optimizer.move = lambda *_: None
-    run.optimizer.step()
-    assert run.reported() == pytest.approx([RATE * DECAY, 0, RATE * DECAY], rel=2e-3)
-
-
-def test_a_probe_copies_no_layer_of_a_group():
-    class Layer(nn.Module):
-        def __deepcopy__(self, memo):
-            raise MemoryError
-
-    run = Watched(optim.AdamW, groups=lambda weights: [{"params": list(weights), "layers": [Layer()]}])
-    run.train(20)
-    run.check([20 * RATE * DECAY] * 3)
-
-
-@pytest.fixture
-def collective():
-    """An optimizer whose step calls the other ranks, and the list of its calls that went through."""
-    calls = []
-
-    class Collective(Lion):
-        def step(self):
-            dist.all_reduce(torch.zeros(1))
-            calls.append(self)
-            super().step()
-
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    yield Collective, calls
-    dist.destroy_process_group()
-
-
-def test_the_collectives_of_a_probe_do_not_depend_on_a_ranks_gradients(collective):
-    (make, calls), counts = collective, []
-    for names in ("", "abc"):
-        run = Watched(make)
-        run.train(20, names)
-        run.check([20 * RATE * DECAY if names else 0] * 3)
-        counts.append(len(calls) - sum(counts))
-    assert counts[0] == counts[1] > 20
-
-
-def test_a_rank_that_steps_only_some_tensors_calls_no_other_rank_to_measure(collective):
-    make, calls = collective
-    run, quiet = (Watched(one, groups=lambda weights: list(weights)[:2]) for one in (make, Lion))
-    run.train(20)
-    assert (run.reported(), calls) == ([0, 0, 0], [run.optimizer] * 20)
-    quiet.train(20)
-    quiet.check([0.004, 0.004, 0])
-
-
 def test_a_tensor_that_joins_the_optimizer_later_counts():
     run = Watched(optim.AdamW, groups=lambda weights: list(weights)[:2])
     run.train(10)
     run.optimizer.add_param_group({"params": [run.weights["c"]]})
     run.train(10)
     run.check([0.004, 0.004, 0.002])
-
-
-def test_a_group_for_each_tensor_needs_few_probes_and_ever_fewer_measurements(monkeypatch):
-    probes, measure = Counter(), DecayProbe.measure
-    monkeypatch.setattr(DecayProbe, "measure", lambda probe, *rest: probes.update([probe]) or measure(probe, *rest))
-    weights = {f"w{at:03}": nn.Parameter(torch.ones(2, 2)) for at in range(40)}
-    groups = [{"params": [one], "name": name, "lr": 0.01 + 1e-4 * int(name[1:])} for name, one in weights.items()]
-    optimizer, decay = Lion(groups, RATE, DECAY), [()]
-    watch, _ = watch_of(optimizer, weights)
-    for one in weights.values():
-        one.grad = torch.zeros(2, 2)
-    for _ in range(200):
-        optimizer.step()
-        decay = add_steps(decay, watch.take())
-    assert decay[0] == pytest.approx([-math.log(one[0, 0].item()) for one in weights.values()], rel=1e-3)
-    assert len(probes) == 1
-    assert probes.total() < 60
 
 
 def test_the_factor_of_step_scaling_counts_also_with_a_closure():
@@ -481,22 +328,42 @@ def test_a_step_that_a_grad_scaler_skips_has_no_decay(is_fused):
     run.check([2 * RATE * DECAY] * 3)
 
 
-@pytest.mark.slow
-def test_a_compiled_update_gets_no_further_graph():
-    graphs = []
-
-    @torch.compile(dynamic=False, fullgraph=True, backend=lambda graph, _: graphs.append(graph) or graph)
-    def update(weight, share):
-        weight.mul_(1 - share)
+@pytest.mark.long
+def test_a_compiled_update_has_room_for_the_graphs_of_both_decays():
+    @torch.compile(dynamic=False, fullgraph=True, backend="eager")
+    def update(weight, decay):
+        weight.mul_(1 - RATE * decay)
 
     class Compiled(Lion):
         def move(self, weight, rate, decay):
-            update(weight, torch.tensor(rate * decay))
+            update(weight.data, decay)
 
-    run = Watched(Compiled)
-    run.train(20)
-    run.check([20 * RATE * DECAY] * 3)
-    assert len(graphs) == 1
+    with torch.compiler.config.patch(recompile_limit=1):
+        run = Watched(Compiled)
+        run.train_in_run(20)
+        run.watch.close()
+    assert run.applied() == pytest.approx([5 * RATE * DECAY] * 3, rel=2e-3)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
+@pytest.mark.parametrize(("has_copies", "reported", "applied"), [(False, 20, 20), (True, 0, 5)])
+def test_one_compiled_function_may_step_several_optimizers(has_copies, reported, applied):
+    torch.compiler.reset()
+    graphs, run = [], Watched(lambda params, **rest: [optim.AdamW(part, **rest) for part in (params[:1], params[1:])])
+
+    @torch.compile(backend=lambda graph, _: graphs.append(graph) or graph)
+    def step():
+        for optimizer in run.optimizer:
+            optimizer.step()
+
+    found = run.train_in_run(20, step=step, has_copies=has_copies)
+    assert found == pytest.approx([reported * RATE * DECAY] * 3, rel=2e-3)
+    assert run.applied() == pytest.approx([applied * RATE * DECAY] * 3, rel=2e-3)
+    num_graphs = len(graphs)
+    run.train_in_run(20, 3, step, has_copies=has_copies)
+    assert len(graphs) == num_graphs
+    run.watch.close()
 
 
 @pytest.mark.long
@@ -511,32 +378,6 @@ def test_a_compiled_step_counts_and_is_compiled_once():
         reported += run.reported()[0]
     assert reported == pytest.approx(run.applied()[0], rel=2e-3)
     assert len(graphs) == 1
-
-
-def test_measuring_changes_neither_the_optimizer_nor_the_random_numbers_and_calls_no_hook():
-    weight, calls = nn.Parameter(torch.ones(4, 4, dtype=torch.bfloat16)), []
-    optimizer = Stochastic([weight], torch.tensor(RATE), DECAY)
-    watch, _ = watch_of(optimizer, {"a": weight})
-    weight.grad = torch.ones_like(weight)
-    optimizer.step()
-    before, generator = copy.deepcopy((optimizer.state_dict(), weight.tolist())), torch.get_rng_state()
-    with register_optimizer_step_post_hook(lambda *_: calls.append(1)):
-        assert watch.take()[0] > 0
-    assert ((optimizer.state_dict(), weight.tolist()), calls) == (before, [])
-    assert torch.equal(torch.get_rng_state(), generator)
-
-
-def test_measuring_draws_no_number_from_python_or_numpy():
-    class Drawing(Lion):
-        def move(self, weight, rate, decay):
-            super().move(weight, rate, decay)
-            weight.add_(random.random() + np.random.random())
-
-    run = Watched(Drawing)
-    run.train(1)
-    before = random.getstate(), np.random.get_state()[2]
-    assert run.reported() == pytest.approx([RATE * DECAY] * 3, rel=0.01)
-    assert (random.getstate(), np.random.get_state()[2]) == before
 
 
 def test_a_closed_watch_counts_nothing():

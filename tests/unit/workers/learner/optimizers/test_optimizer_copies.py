@@ -101,6 +101,28 @@ class LateLookahead(Optimizer):
                 one.copy_(kept["slow"].lerp_(one, 0.5))
 
 
+class ListedLookahead(Optimizer):
+    """Keeps its slow weights outside `state`, or in a list within it. It also lists the parameters themselves."""
+
+    def __init__(self, parameters: list[nn.Parameter], place: str) -> None:
+        super().__init__([{"params": parameters[:1]}, {"params": parameters[1:]}], {})
+        self.backwards = parameters[::-1]
+        self.gradients = [torch.zeros_like(one) for one in parameters]
+        slow = [one.detach().clone() for one in parameters]
+        self.pairs = lambda: zip(parameters, slow, self.gradients, strict=True)
+        places = {"list": slow, "lists": [slow[:1], slow[1:]], "dict": dict(zip(parameters, slow, strict=True))}
+        self.slow = (places | {"ids": dict(zip(map(id, parameters), slow, strict=True))}).get(place)
+        if place == "groups":
+            self.param_groups[0]["slow"], self.param_groups[1]["slow"] = places["lists"]
+        for one, kept, _ in self.pairs() if place == "state" else ():
+            self.state[one]["history"] = [3, kept]
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        for one, slow, gradient in self.pairs():
+            one.copy_(slow.lerp_(one.sub_(gradient.lerp_(one.grad, 0.5), alpha=1e-3), 0.5))
+
+
 def make_model(dtype: torch.dtype = torch.float32) -> list[nn.Parameter]:
     """Create a weight, a bias of zeros, a norm of ones and a scalar."""
     torch.manual_seed(1)
@@ -164,6 +186,32 @@ def test_other_optimizer_state_is_unchanged(kind: Any, scale: float, num_steps: 
     add(copies, parameters)
     after = [(one, value) for kept in optimizer.state.values() for one, value in kept.items()]
     assert all(old == new and torch.equal(was, now) for (old, was), (new, now) in zip(before, after, strict=True))
+
+
+@pytest.mark.parametrize("place", ["list", "lists", "dict", "ids", "groups", "state"])
+def test_copies_in_other_containers_follow_too(place: str) -> None:
+    ends = []
+    for added in (0.0, ADDED):
+        optimizer = ListedLookahead(parameters := make_model(), place)
+        copies = OptimizerParamCopies(optimizer)
+        copies.start()
+        for _ in range(2):
+            add(copies, parameters[1:], added)
+            add(copies, parameters[:1], added)
+            step(optimizer, 5)
+        ends.append(torch.cat([one.detach().reshape(-1) for one in parameters]))
+    assert ends[1] - ends[0] == pytest.approx(2 * ADDED, abs=1e-5)
+
+
+def test_copies_that_no_checkpoint_holds_begin_at_the_restored_parameters() -> None:
+    optimizer = ListedLookahead(parameters := make_model(), "list")
+    copies = OptimizerParamCopies(optimizer)
+    with copies.restoring(), torch.no_grad():
+        copies.is_copy_by_key = {}  # as an earlier release stored it
+        for one in parameters:
+            one.normal_()
+    assert all(map(torch.equal, optimizer.slow, parameters))
+    assert copies.is_copy_by_key == {"@slow": True}
 
 
 def test_a_drifted_copy_is_still_known_after_a_restart() -> None:

@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-import torch
 
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.workers.learner.sync import still_rows
@@ -17,9 +16,9 @@ def weights(*shape):
     return anchor, anchor * np.float32(1 - AMOUNT)
 
 
-def is_confirmed(theta, anchor, residual=None, dtype="float32"):
+def is_confirmed(theta, anchor, residual=None):
     """Return whether the tensor keeps its decay, beside one that must."""
-    specs = [TensorSpec("a", (2,), "float32", "parameter"), TensorSpec("b", theta.shape, dtype, "parameter")]
+    specs = [TensorSpec("a", (2,), "float32", "parameter"), TensorSpec("b", theta.shape, "float32", "parameter")]
     flat = [
         None if one is None else np.append(np.float32([at, at]), one)
         for at, one in enumerate((theta, anchor, residual))
@@ -74,11 +73,3 @@ def test_the_residual_is_part_of_the_delta():
     anchor, theta = weights(9, 64)
     assert is_confirmed(anchor, anchor, anchor - theta)
     assert not is_confirmed(theta, anchor, theta - anchor)
-
-
-def test_a_row_that_differs_only_by_its_rounding_to_16_bits_is_still():
-    anchor, _ = weights(9, 64)
-    theta = anchor + np.float32(0.05)
-    assert is_confirmed(theta, anchor, dtype="bfloat16")
-    theta[3] = torch.from_numpy(anchor[3]).bfloat16().float().numpy()
-    assert not is_confirmed(theta, anchor, dtype="bfloat16")

@@ -1,0 +1,74 @@
+"""Keep the outer step from multiplying a weight decay that cannot be reported.
+
+The outer lengthens every delta about G times, with the decay in it. So only one step in G decays. Unlike a smaller
+`weight_decay`, that changes nothing about those steps: 16-bit weights round their decay as on one machine, and a
+compiled update meets just two values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from isles.workers.learner.optimizers.step_hooks import StepHooks
+
+NEGLIGIBLE: Final = 1e-6
+"""The share of the decay that stands for none. At exactly 0, some optimizers change their rule, as LAMB does."""
+
+Group = dict[str, Any]
+
+
+class DecayThinner:
+    """Leaves the decay out of some of an optimizer's steps. All ranks leave it out of the same ones.
+
+    Args:
+        optimizer: One with step hooks.
+        callers: That one, and its wrappers.
+        is_thinned: Returns whether this applies to a group.
+    """
+
+    def __init__(self, optimizer: Optimizer, callers: Sequence[Optimizer], is_thinned: Callable[[Group], bool]) -> None:
+        self._optimizer, self._is_thinned = optimizer, is_thinned
+        self._owed = 1.0
+        """Steps with a decay that are due."""
+        self._resting: list[int] = []
+        """The groups without a decay in the next step, by index: `load_state_dict` replaces them."""
+        self._changed: list[tuple[Group, Any, Any]] = []
+        """Each group that rests at the moment, with its own decay and the negligible one."""
+        self._hooks = StepHooks(self._rest, self._restore)
+        self._hooks.install([optimizer], callers)
+
+    def plan(self, num_steps: int, lengthening: float) -> None:
+        """Count the steps since the last call, and decide whether those until the next one decay."""
+        self._owed += num_steps / lengthening - (0 if self._owed < 1 else num_steps)
+        if lengthening == 1:
+            self._owed = 1.0
+        groups = enumerate(self._optimizer.param_groups) if self._owed < 1 else ()
+        self._resting = [at for at, group in groups if self._is_thinned(group)]
+
+    def close(self) -> None:
+        """Remove the hooks. Idempotent."""
+        self._hooks.close()
+
+    def _rest(self, optimizer: Optimizer) -> bool:
+        for at, group in enumerate(optimizer.param_groups if self._resting else ()):
+            if at in self._resting and not _is_capturing(group):
+                own = group["weight_decay"]
+                group["weight_decay"] = negligible = NEGLIGIBLE * own
+                self._changed.append((group, own, negligible))
+        return bool(self._changed)
+
+    def _restore(self) -> None:
+        while self._changed:
+            group, own, negligible = self._changed.pop()
+            if isinstance(own, Tensor) or group["weight_decay"] == negligible:  # otherwise a schedule has set it since
+                group["weight_decay"] = own
+
+
+def _is_capturing(group: Group) -> bool:
+    """Return whether a CUDA graph would keep this step's decay for ever."""
+    return not torch.compiler.is_compiling() and group["params"][0].is_cuda and torch.cuda.is_current_stream_capturing()
