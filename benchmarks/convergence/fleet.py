@@ -81,6 +81,10 @@ class Fleet:
                 self._compute(one)
             self.begun.clear()
 
+    def step(self, member: int, optimizer: torch.optim.Optimizer) -> None:
+        """Update a member's row from its gradient."""
+        optimizer.step()
+
     def _compute(self, member: int) -> None:
         gradient = self.gradients[member].zero_()
         self.task.loss(self.models[member], self.begun[member]).backward()  # type: ignore[no-untyped-call]

@@ -59,14 +59,14 @@ from isles.proto.rules.round_plan import (
     plan_rounds,
 )
 from isles.proto.rules.stragglers import Delay
-from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING
+from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, STEP_SCALING
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, Features, SyncSettings
 from isles.workers.learner.checks.batch_watch import BatchWatch
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
-from isles.workers.learner.sync.decay import Decay, add_steps, report_of, subtract
+from isles.workers.learner.sync.decay import Decay, add_steps, decay_lengthening, report_of, subtract
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.due import due_fragments, room_for_rounds
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
@@ -186,6 +186,7 @@ class Learner:
     since: dict[int, int] = field(default_factory=dict)
     """Fragment -> the version on which its oldest unmerged work was done, if that is not the base."""
     requested: set[int] = field(default_factory=set)
+    decay_lengthening: float = 1.0
     num_drawn: int = 0
     is_waiting: bool = False
     """Whether it has used up its lead."""
@@ -236,6 +237,8 @@ class Simulator:
 
     separates_decay = True
     """As in a new run's record."""
+    has_copies = False
+    """Whether the optimizers keep copies of the parameters. A subclass must then keep them up to date."""
 
     def __init__(
         self,
@@ -273,7 +276,12 @@ class Simulator:
         self.now = self.outer_free_at = 0.0
         model = task.build_model(seed)
         specs = [
-            TensorSpec(name, tuple(p.shape), "float32", "embedding" if name.startswith("embedding") else "parameter")
+            TensorSpec(
+                name,
+                tuple(p.shape),
+                str(p.dtype).removeprefix("torch."),
+                "embedding" if name.startswith("embedding") else "parameter",
+            )
             for name, p in model.named_parameters()
             if p.requires_grad
         ]
@@ -460,8 +468,9 @@ class Simulator:
         members = [peer for peer in self.learners if peer.is_live and self.plan.awaits(peer.name)]
         throughputs = [peer.num_batches / peer.step_time for peer in members]
         learner.scaler.follow(effective_learners(throughputs), self.task.schedule.peak)
-        learner.optimizer.step()
+        self.fleet.step(learner.member, learner.optimizer)
         learner.decays = add_steps(learner.decays, learner.decay_watch.take())
+        learner.decay_watch.follow(learner.decay_lengthening, lambda: self.progress, has_copies=self.has_copies)
         self.batch_watches[learner.member].end_step()
         self.num_done += learner.num_batches
         self.duration = now
@@ -601,6 +610,8 @@ class Simulator:
             learner.arrived[fragment] = (version, values, is_in)
             learner.requested.discard(fragment)
             learner.codecs[fragment] = record.codec if (record := self.rounds[fragment].recipe) else ""
+            if record is not None and AUTO_OUTER_STEP in self.features:
+                learner.decay_lengthening = decay_lengthening(record)
             if self.interval.is_automatic:
                 learner.interval_steps = self.interval.steps
         self.wake(now)
