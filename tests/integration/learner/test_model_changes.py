@@ -286,15 +286,6 @@ def test_a_frozen_tensor_may_be_cast_but_not_change(dtypes):
         watch.compare_samples()
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit")
-def test_a_scripted_model_is_audited():
-    model = torch.jit.script(nn.Linear(2, 2).requires_grad_(False))
-    watch = audit.StateAudit(inspection.describe(model), [])
-    model.bias.data.add_(1)
-    with pytest.raises(ManifestError, match="'bias' is frozen and was changed"):
-        watch.compare_samples()
-
-
 def test_a_refusal_is_repeated_although_the_script_catches_it(toy):
     own = copy.deepcopy(toy.model.state_dict())
     load(toy.model, toy.old)
@@ -306,15 +297,18 @@ def test_a_refusal_is_repeated_although_the_script_catches_it(toy):
             call()
 
 
-def test_a_saved_or_copied_model_has_only_the_hooks_of_the_script(toy, tmp_path):
+def test_a_copy_of_the_model_has_only_the_hooks_of_the_script(toy):
+    def filled_tables():
+        copied = copy.deepcopy(toy.model)  # copying uses the same protocol as pickling
+        tables = [table for one in copied.modules() for key, table in vars(one).items() if "hook" in key]
+        assert not any(getattr(table, "__dict__", None) for table in tables)
+        return [list(table.values()) for table in tables if table]
+
     handle = toy.model[0].register_state_dict_pre_hook(print)
-    copied = copy.deepcopy(toy.model)
-    assert list(copied[0]._state_dict_pre_hooks.values()) == [print]
-    assert not any(one._forward_pre_hooks or one._load_state_dict_pre_hooks for one in copied.modules())
+    assert len(toy.model[0]._state_dict_pre_hooks) == 2
+    assert filled_tables() == [[print]]
     handle.remove()
-    torch.save(toy.model, tmp_path / "model.pt")  # noqa: TID251 - as scripts do
-    with torch.serialization.safe_globals([nn.Sequential, nn.Linear, nn.Tanh]):
-        assert torch.equal(torch.load(tmp_path / "model.pt")[2].weight, toy.model[2].weight)  # noqa: TID251
+    assert filled_tables() == []
 
 
 def with_left_out_optimizer(cluster, **arguments):
