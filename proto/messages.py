@@ -1174,8 +1174,6 @@ class Alive(Message):
     """Steps that the worker may take while its work cannot be merged. 0 for no limit; None keeps the last value."""
     outage: Annotated[str, Field(max_length=16)] = ""
     """Cause of an outage: no `outer`, too few `learners`, or blocked `transfers`. Empty without an outage."""
-    same_batches_as: Text = ""
-    """The worker of a `draw_conflict` of the kind `batches`."""
     draw_conflict: DrawConflict | None = None
     """If set, the receiver must stop."""
 

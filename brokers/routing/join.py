@@ -294,7 +294,6 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         waits_first=lead.waits_first,
         outage_steps=0 if state.ending.is_finished else membership.plan.outage_steps.get(session.id),
         outage="transfers" if session.id in membership.blocked else membership.outage,
-        same_batches_as=draw_conflict.learner if draw_conflict and draw_conflict.kind == "batches" else "",
         draw_conflict=draw_conflict,
     )
     return [*reply(arrival, alive), *moved, *ended]

@@ -46,7 +46,7 @@ class LoaderWatch(Check):
         self._thread = 0
         self._steps_left = STEPS_MAX
         self._drawn: dict[int, tuple[Any, Any]] = {}
-        """ID of a data set -> its iterator and last batch in this step."""
+        """ID of a data set -> its iterator and last batch in this step. The latest comes last."""
         self._pass = _Pass(None)
 
     def start(self) -> None:
@@ -56,13 +56,17 @@ class LoaderWatch(Check):
 
     def see(self, iterator: Any, batch: Any) -> None:
         if threading.get_ident() == self._thread and torch.is_grad_enabled():
-            self._drawn[id(private_names.dataset_of(iterator))] = iterator, batch
+            key = id(private_names.dataset_of(iterator))
+            self._drawn.pop(key, None)
+            self._drawn[key] = iterator, batch
 
     def after_step(self, step: StepReport) -> None:
         if not self._steps_left:
             return
         self._steps_left -= 1
         drawn, self._drawn = list(self._drawn.values()), {}
+        if self._pass.iterator is None:  # any loader may have been read before the first step
+            drawn = drawn[-1:]
         if len(drawn) == 1 and not step.cursor:  # a second loader may be for a validation
             with suppress(*UNREADABLE):
                 self._add(*drawn[0])

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from torch import nn
 
-from isles.proto.errors import ManifestMismatchError, SameBatchesError, printable
+from isles.proto.errors import IslesError, ManifestMismatchError, SameBatchesError, printable
+from isles.proto.messages import DrawConflict
 from isles.proto.run.record import RunRecord
 from isles.proto.run.script_differences import REMEDIES, ROPE, TEMPLATE, differing
 from isles.proto.runtime.digests import digest_of
@@ -94,12 +95,25 @@ def check_script(record: RunRecord, script: Mapping[str, str]) -> None:
         )
 
 
-def same_batches(learner: str, other: str) -> SameBatchesError:
-    """Return the error for a learner whose first batches equal those of another."""
+def conflict_error(learner: str, conflict: DrawConflict, ordered_set: str) -> IslesError:
+    """Return the error for a learner whose draws cannot go with another's. `ordered_set` is a line of its code."""
+    other = conflict.learner
+    if conflict.kind == "set_order":
+        return ManifestMismatchError(
+            f"Worker {learner} takes the order of a set at {ordered_set}, and has another hash seed than {other}. "
+            "They could number their classes differently. Start every worker with PYTHONHASHSEED=0, or use sorted()."
+        )
+    if conflict.kind == "split":
+        return ManifestMismatchError(
+            f"Worker {learner} trains on only a part of the rows of {other}, and on others besides, so they could "
+            "train on each other's validation rows. Split the data with a seed, from a sorted list of files, and "
+            "before the Learner starts. If each worker is meant to have its own rows, pass private_data=True."
+        )
     return SameBatchesError(
-        f"Worker {learner} trains on the same batches as {printable(other)}, so it would only repeat that work. "
-        "Divide the data with LeasedSampler, or shuffle it and call iter(loader) after the Learner has started. Set "
-        "the script's seed before the start, and seed a generator of your own with learner.data_seed."
+        f"Worker {learner} trains on the same batches as {other}, so it would only repeat that work. Divide the data "
+        "with `loader = learner.share(loader)` or LeasedSampler, or shuffle it and call iter(loader) after the Learner "
+        "has started. Set the script's seed before the start, and seed a generator or a stream of your own with "
+        "learner.data_seed. If the workers have different data with equal labels, pass private_data=True."
     )
 
 

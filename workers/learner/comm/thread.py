@@ -64,7 +64,7 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.comm.delta_encoding import Encode, Encoded, encode_delta
-from isles.workers.learner.comm.fingerprints import same_batches
+from isles.workers.learner.comm.fingerprints import conflict_error
 from isles.workers.learner.comm.queues import (
     Command,
     DropPayload,
@@ -128,6 +128,7 @@ class CommThread:
         clock: Clock,
         log: Logger,
         check_model: Callable[[], None] = lambda: None,
+        ordered_set: Callable[[], str] = str,
         worker: Executor | None = None,
         features: Features = (),
         shares_cpu: bool = True,
@@ -138,7 +139,7 @@ class CommThread:
         `check_model` runs before each contribution, to find changes for the training thread to confirm. `worker`
         runs the CPU-heavy work and defaults to one thread. The run must keep `features`, if they are given.
         `shares_cpu` says whether the model trains on the CPU. `older` has versions of fragments without a delta, from
-        which the updates lead to the head.
+        which the updates lead to the head. `ordered_set` returns `Checks.ordered_set`, for an error.
         """
         self.mailbox = Mailbox()
         self.traffic = connection.client.traffic
@@ -189,6 +190,7 @@ class CommThread:
         self._flat = flat
         self._deltas = deltas
         self._check_model = check_model
+        self._ordered_set = ordered_set
         self._learner = learner
         self._address = address
         self._progress = progress
@@ -486,8 +488,8 @@ class CommThread:
             self.answered_request = request
 
     def _handle_alive(self, report: Progress, alive: Alive) -> None:
-        if alive.same_batches_as:
-            raise same_batches(self._learner, alive.same_batches_as)
+        if alive.draw_conflict:
+            raise conflict_error(self._learner, alive.draw_conflict, self._ordered_set())
         if self._timed_report is not None and self._timed_report[0] is report:
             self.costs.add("round_trip", self._clock.now() - self._timed_report[1])
         self._unanswered_since, self.is_connected = None, True

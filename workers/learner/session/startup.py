@@ -316,6 +316,7 @@ class Startup:
             clock=options.clock,
             log=self.log,
             check_model=options.checks.find_suspects,
+            ordered_set=lambda: options.checks.ordered_set,
             features=record.features,
             shares_cpu=all(parameter.is_cpu for parameter in options.model.parameters()),
             older=None if checkpoint is None else self._older_versions(checkpoint),
