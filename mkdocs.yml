@@ -72,6 +72,7 @@ nav:
       - reference/randomness.md
       - reference/gpus.md
       - reference/ranks.md
+      - reference/loops.md
       - reference/signals.md
       - reference/machines.md
       - reference/operations.md

@@ -1,4 +1,4 @@
-"""An Accelerate loop with gradient accumulation that fits a sine wave, on data that `LeasedSampler` divides.
+"""An Accelerate loop with gradient accumulation that fits a sine wave.
 
 isles up -- python examples/accelerate_loop.py
 """
@@ -9,8 +9,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from isles import Budget, Learner
-from isles.integrations import LeasedSampler
+from isles import Learner
 
 POINTS, BATCH_SIZE, ACCUMULATION, EPOCHS, RATE = 4096, 16, 2, 5, 3e-3
 STEPS = EPOCHS * POINTS // (BATCH_SIZE * ACCUMULATION)
@@ -24,21 +23,20 @@ def main() -> None:
     model = nn.Sequential(nn.Linear(1, 32), nn.Tanh(), nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE)
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, STEPS)
-    model, optimizer = accelerator.prepare(model, optimizer)
-    budget = Budget(tokens=EPOCHS * len(dataset))
+    loader = DataLoader(dataset, BATCH_SIZE, shuffle=True)
+    model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
 
-    with Learner(model, optimizer, scheduler=scheduler, scheduler_steps=STEPS, budget=budget) as learner:
-        sampler = LeasedSampler(learner, dataset, BATCH_SIZE)
-        loader = DataLoader(dataset, batch_sampler=sampler)  # not prepared: the sampler divides among ranks
-        for x, y in sampler.batches(loader):
+    learner = Learner(model, optimizer, scheduler=scheduler)
+    loader = learner.share(loader)
+    for _ in learner.epochs(EPOCHS):
+        for x, y in loader:
             with accelerator.accumulate(model):
-                loss = functional.mse_loss(model(x.to(accelerator.device)), y.to(accelerator.device))
+                loss = functional.mse_loss(model(x), y)
                 accelerator.backward(loss)
                 optimizer.step()
+                scheduler.step()
                 optimizer.zero_grad()
-            if accelerator.sync_gradients:
-                sampler.step(tokens=BATCH_SIZE * ACCUMULATION, metrics={"loss": loss})
-        learner.load_final_weights()
+            learner.report(loss=loss)
 
     points = points.to(accelerator.device)
     accelerator.print(f"loss {functional.mse_loss(model(points), points.sin()).item():.4f}")

@@ -3,7 +3,7 @@
 isles up -- python examples/diffusers_unet.py unet images out
 
 `unet` is a saved `UNet2DModel`, and `images` a folder of PNG files of its size and channels. Without arguments, a tiny
-model trains offline. Each learner keeps and saves its own EMA.
+model trains offline. Each worker keeps and saves its own EMA.
 """
 
 import sys
@@ -17,8 +17,7 @@ from PIL import Image
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
-from isles import Budget, Learner
-from isles.integrations import LeasedSampler
+from isles import Learner
 
 BATCH_SIZE, EPOCHS, RATE = 16, 1, 1e-3
 
@@ -34,11 +33,13 @@ def main(model_name: str, data: str, output_dir: str) -> None:
     unet, scheduler = UNet2DModel.from_pretrained(model_name).train(), DDPMScheduler()
     model, optimizer = accelerator.prepare(unet, torch.optim.AdamW(unet.parameters(), lr=RATE))
 
-    with Learner(model, optimizer, budget=Budget(tokens=EPOCHS * len(paths))) as learner:
-        ema = EMAModel(unet.parameters(), use_ema_warmup=True, power=0.75)  # of the weights after joining
-        sampler = LeasedSampler(learner, paths, BATCH_SIZE)
-        loader: DataLoader[Path] = DataLoader(paths, batch_sampler=sampler, collate_fn=load_images)  # type: ignore[arg-type]
-        for images in sampler.batches(loader):
+    ema = EMAModel(unet.parameters(), use_ema_warmup=True, power=0.75)
+    loader: DataLoader[Path] = DataLoader(paths, BATCH_SIZE, shuffle=True, collate_fn=load_images)  # type: ignore[arg-type]
+
+    learner = Learner(model, optimizer, ema=ema.shadow_params)
+    loader = learner.share(loader)
+    for _ in learner.epochs(EPOCHS):
+        for images in loader:
             clean = images.to(accelerator.device)
             noise = torch.randn_like(clean)
             times = torch.randint(len(scheduler), (len(clean),), device=clean.device)
@@ -47,8 +48,9 @@ def main(model_name: str, data: str, output_dir: str) -> None:
             accelerator.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
-            sampler.step(tokens=len(clean), metrics={"loss": loss})
+            ema.optimization_step = learner.step_number - 1  # its warm-up then counts the run's steps
             ema.step(unet.parameters())
+            learner.report(loss=loss)
 
     if accelerator.is_main_process:
         ema.copy_to(unet.parameters())

@@ -237,7 +237,7 @@ def test_snippets_are_found() -> None:
 
 
 def test_code_blocks_use_known_languages() -> None:
-    known = {"", "sh", "python", "toml", "json", "text", "yaml", "dockerfile"}
+    known = {"", "sh", "python", "toml", "json", "text", "yaml", "dockerfile", "diff"}
     assert [snippet.place for snippet in SNIPPETS if snippet.language not in known] == []
 
 
@@ -332,12 +332,18 @@ def strip_layout(text: str) -> str:
 def test_documented_loop_matches_example() -> None:
     example = strip_layout((ROOT / "examples" / "own_loop.py").read_text(encoding="utf-8"))
     example = re.sub(r"(withLearner\(model,optimizer)(?:,\w+=\w+)*", r"\1", example)  # the docs use the defaults
-    for path in (ROOT / "README.md", ROOT / "docs" / "guides" / "training-loop.md"):
-        loops = [snippet for snippet in snippets_of(path) if "with Learner(" in snippet.text]
-        assert loops, path.name
-        for snippet in loops:
-            parts = snippet.text.removeprefix("from isles import Learner\n").split("...")
-            assert [part for part in parts if strip_layout(part) not in example] == [], snippet.place
+    [loop] = [one for one in snippets_of(ROOT / "docs" / "guides" / "training-loop.md") if "with Learner(" in one.text]
+    parts = loop.text.removeprefix("from isles import Learner\n").split("...")
+    assert [part for part in parts if strip_layout(part) not in example] == []
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/guides/training-loop.md"])
+def test_documented_changes_of_a_loop_match_the_examples(page: str) -> None:
+    diffs = [snippet for snippet in snippets_of(ROOT / page) if snippet.language == "diff"]
+    for snippet, name in zip(diffs, ("step_loop.py", "epoch_loop.py"), strict=True):
+        example = (ROOT / "examples" / name).read_text(encoding="utf-8").replace(", ema=average", "").splitlines()
+        kept = [line[1:] for line in snippet.text.splitlines() if not line.startswith("-")]
+        assert [line for line in kept if line not in example] == [], snippet.place
 
 
 def test_documented_task_matches_example() -> None:

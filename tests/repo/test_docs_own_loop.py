@@ -71,6 +71,8 @@ def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_p
         pytest.param("trl_grpo", "reward", 0.4, 1, marks=pytest.mark.soak),  # 0.07 before training
         pytest.param("lightning_module", "loss", 0, 0.1, marks=pytest.mark.soak),
         ("accelerate_loop", "loss", 0, 0.1),
+        pytest.param("step_loop", "error", 0, 0.01, marks=pytest.mark.soak),
+        pytest.param("epoch_loop", "loss", 0, 0.01, marks=pytest.mark.soak),
     ],
 )
 def test_framework_example_learns_and_finishes(address, root, tmp_path, example, metric, low, high):
