@@ -38,6 +38,7 @@ from isles.proto.run.sites import InferredSize
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
+from isles.workers.learner.checks.check import Check
 from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.environment import (
     FROM_ENV,
@@ -49,6 +50,8 @@ from isles.workers.learner.environment import (
 )
 from isles.workers.learner.identity import learner_seed, new_incarnation
 from isles.workers.learner.loader_signals import protect_loader_workers
+from isles.workers.learner.loop.average_tensors import AverageTensors
+from isles.workers.learner.loop.averages import LATE_START, AverageHorizon, UndeclaredAverage
 from isles.workers.learner.loop.generators import ScriptGenerators
 from isles.workers.learner.loop.loader_hooks import LoaderHooks
 from isles.workers.learner.loop.own_counts import OwnCounts
@@ -128,6 +131,8 @@ class Learner:
             or `num_training_steps`. A list has one number for each scheduler. `steps` and `epochs` need none: there,
             the unit follows from where the script calls `scheduler.step()`. `"own"` leaves the rate to the script,
             unchecked, as for a schedule that is sized for this worker's own steps.
+        ema: The script's moving average of the weights: a module, or a list or dict of tensors. The script keeps
+            updating it. The worker adds the decay for the other workers' steps, and keeps it in its checkpoint.
         local_tensors: Names or shell-style patterns of modules, parameters and buffers that never leave this worker,
             such as `["head", "*.norm"]`. They train with `optimizer`, may differ in shape between workers, and are
             saved only in `checkpoint_dir`. Pass None for that if the script saves them itself, with `state_dict`. All
@@ -202,6 +207,7 @@ class Learner:
         *,
         scheduler: Any = None,
         scheduler_steps: int | Sequence[int] | Literal["own"] | None = None,
+        ema: Any = None,
         local_tensors: str | Sequence[str] = (),
         process_group: ProcessGroup | None = None,
         invite: Path | str | FromEnv | None = FROM_ENV,
@@ -288,6 +294,7 @@ class Learner:
             connect=connect,
             clock=clock,
             privacy=guard,
+            averages={} if ema is None else AverageTensors(model, ema),
             private_data=private_data,
             corpus_digest=corpus_digest,
         )
@@ -344,12 +351,15 @@ class Learner:
         self._check_not_started("Create a new Learner to join again.")
         try:
             self._options.schedule = self._schedule.prepare() or self._options.schedule
+            averages = self._check_averages()
             self._choose_session()
             self._session.start(self._wanted_budget)
             self._start_hooks()
             self._gate.open(self._session.label, self._leave_and_close, has_ranks=self._session is not self._local)
             if self._is_own_loop:
                 self._start_own_loop()
+            if averages is not None and (self._options.averages or self.record.has_strict_checks):
+                self._checks.add(averages)
         except BaseException:
             self.close()
             raise
@@ -861,12 +871,28 @@ class Learner:
         if self._options.privacy is None:  # whose guard keeps the generators secret
             self._reseed()
         self._schedule.start(self)
+        self._progress_at_start = self._session.view.merged_progress
         if self._calls_step and self.record.has_strict_checks:
             options = self._options
             self._checks.add(
                 OwnCounts(lambda: self._session.view, self._schedule, options.optimizers[0], options.clock)
             )
         self._signals.install()
+
+    def _check_averages(self) -> Check | None:
+        """Return the check of the script's weight average. Call it before the join replaces the weights."""
+        options = self._options
+        if isinstance(options.averages, AverageTensors):
+            return AverageHorizon(options.averages, lambda: self._session.view)
+        return (
+            UndeclaredAverage(options.model, options.optimizers, self._spoils_averages) if self._is_own_loop else None
+        )
+
+    def _spoils_averages(self) -> bool:
+        """Return whether this process has missed many of the run's steps, or will, in a loop that promises them all."""
+        if not self._calls_step and self.workload is not None and self.workload.num_peers:
+            return True
+        return self._progress_at_start >= LATE_START
 
     def _reseed(self) -> None:
         """Give this learner its own numbers. The rounds make them new after a restart without a checkpoint."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.codec.torch_codec import HOST
@@ -39,10 +39,12 @@ class RankGroup:
         timeout_seconds: float,
         should_stop: Callable[[], bool],
         local_tensors: Sequence[str] = (),
+        averages: Mapping[str, Tensor] | None = None,
         copier: Copier = BLOCKING,
     ) -> None:
         self.calls = Calls(Channel(topology.ranks, timeout_seconds), should_stop)
         self.rank = RankModel(model, optimizers, topology, learner, self.calls, checks, copier, local_tensors)
+        self.rank.averages = averages or {}
         self.layout: Layout
         self.flat: GroupFlatModel
         self.folder: Path

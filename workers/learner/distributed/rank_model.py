@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,7 +30,7 @@ from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.tensors.copier import Copier
 from isles.workers.learner.tensors.dtensors import box_of, box_size, cut, is_dtensor, local
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
-from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
+from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_averages, restore_parameters
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.samples import sample
 from isles.workers.learner.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
@@ -74,6 +75,7 @@ class RankModel:
         """The synchronised tensors of which this rank holds values."""
         self._checks = checks
         self.tensors: ModelTensors
+        self.averages: Mapping[str, torch.Tensor] = {}
         self.data_place: tuple[int, int] | None = None
         """The data rank and the number of data ranks."""
         calls.register(self.report, self.assign, self.bind, self.start, self.check, self.read, self.write)
@@ -93,7 +95,8 @@ class RankModel:
         if any(is_a(one, "ZeroRedundancyOptimizer") for one in self._optimizers):
             raise ManifestError("ZeroRedundancyOptimizer is not supported. Shard with fully_shard (FSDP2) instead.")
         self._reshard()
-        self.tensors = tensors = describe(self._model, stored, roles, local_tensors=self._local_tensors)
+        tensors = describe(self._model, stored, roles, local_tensors=self._local_tensors)
+        self.tensors = replace(tensors, averages=self.averages)
         check_optimizer(self._model, *self._optimizers)
         named = named_tensors(self._model, stored)
         self._frozen = {spec.name: named[spec.name] for spec in tensors.specs if spec.role == "frozen"}
@@ -353,6 +356,7 @@ class RankModel:
         check_saved(self.tensors.local_parameters, checkpoint.buffers)
         differences = self.inner.load(checkpoint.optimizer_state, checkpoint.shadows)
         restore_parameters(self.tensors.local_parameters, checkpoint.buffers)
+        restore_averages(self.tensors.averages, checkpoint.buffers)
         for name, buffer in self.tensors.buffers.items():
             if name in checkpoint.buffers and not is_dtensor(buffer.tensor):
                 buffer.put(checkpoint.buffers[name], is_merged=name in self.slots)

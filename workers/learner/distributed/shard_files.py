@@ -5,7 +5,7 @@ A shard file holds a list of entries:
     "groups", optimizer number, "", "", its state_dict without per-parameter state, with names for parameter numbers
     "state",  optimizer number, parameter name, key, the value, in which a DTensor is its local part and box
     "buffer", 0, buffer name, "", the tensor
-    "local",  0, name of a local parameter, "", its values, stored as a value of its state is
+    "local",  0, name of a local parameter or an average, "", its values, stored as a value of its state is
 
 `torch.distributed.checkpoint` also reshards, but does not fit here. It pickles its metadata and every value that is no
 tensor, so reading a checkpoint could run code. Its save and load are collectives on a registered process group, with
@@ -54,6 +54,10 @@ def shard_entries(
     for name, values in tensors.local_parameters.items():
         if name in owned:
             entries.append(("local", 0, name, "", _pack_part(values, values, name)))
+    of_others = {name for name in tensors.names if name not in owned}
+    for name, values in tensors.averages.items():
+        if name.partition(":")[2] not in of_others:
+            entries.append(("local", 0, name, "", _pack_part(values, values, name)))
     for number, optimizer in enumerate(optimizers):
         saved, parameters = optimizer.state_dict(), _parameters(optimizer)
         states = dict(saved["state"])
@@ -93,7 +97,7 @@ def for_this_rank(checkpoint: Checkpoint, tensors: ModelTensors, optimizers: Seq
         saved = [checkpoint.optimizer_state] if len(optimizers) == 1 else checkpoint.optimizer_state["optimizers"]
         states, buffers = list(map(_by_number, saved, optimizers)), dict(checkpoint.buffers)
         local_parts = defaultdict(list, {name: [value] for name, value in buffers.items()})
-    for name, parameter in tensors.local_parameters.items():
+    for name, parameter in (*tensors.local_parameters.items(), *tensors.averages.items()):
         if name in local_parts:
             buffers[name] = _assemble(local_parts[name], parameter, f"values of {name}")
     state = states[0] if len(states) == 1 else {"optimizers": states}

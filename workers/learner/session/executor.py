@@ -51,7 +51,7 @@ from isles.workers.learner.sync.non_finite import NonFiniteWatch
 from isles.workers.learner.sync.state_machine import NOT_FINITE, SyncStateMachine
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import BufferSlot
-from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
+from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_averages, restore_parameters
 from isles.workers.learner.tensors.snapshots import Snapshotter
 
 AWAIT_SECONDS: Final = 120.0
@@ -88,18 +88,20 @@ class SyncExecutor:
         clock: Clock,
         log: Logger,
         local_parameters: Mapping[str, torch.Tensor] = MappingProxyType({}),
+        averages: Mapping[str, torch.Tensor] = MappingProxyType({}),
         check_model: Callable[[], None] = lambda: None,
     ) -> None:
-        """Set up the executor. `buffers` and `local_parameters` go into checkpoints; `should_stop` ends waits.
+        """Set up the executor. Checkpoints keep `buffers`, `local_parameters` and `averages`.
 
-        `check_model` runs before the model is read or written, and raises ManifestError if it has changed.
+        `should_stop` ends waits. `check_model` runs before the model is read or written, and raises
+        ManifestError if it has changed.
         """
         self._machine = machine
         self._flat = flat
         self._optimizers = InnerOptimizers(optimizer)
         self._check_model = check_model
         self._buffers = buffers
-        self._local_parameters = local_parameters
+        self._local_parameters, self._averages = local_parameters, averages
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
@@ -412,7 +414,7 @@ class SyncExecutor:
     def _save_local_state(self) -> dict[str, Any]:
         """Return the checkpoint's fields for what is not synchronised."""
         buffers = {name: saved for name, slot in self._buffers.items() if (saved := slot.saved()) is not None}
-        for name, parameter in self._local_parameters.items():
+        for name, parameter in (*self._local_parameters.items(), *self._averages.items()):
             buffers[name] = parameter.detach().to("cpu", copy=True).contiguous()
         return {"buffers": buffers, "optimizer_state": self._optimizers.save()}
 
@@ -460,6 +462,7 @@ class SyncExecutor:
         check_saved(self._local_parameters, checkpoint.buffers)
         differences = self._optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
         restore_parameters(self._local_parameters, checkpoint.buffers)
+        restore_averages(self._averages, checkpoint.buffers)
         merged = {name for fragment in self._flat.fragments for name in fragment.tensor_names}
         for buffer, values in checkpoint.buffers.items():
             if buffer in self._buffers:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -71,6 +72,7 @@ class LocalAccess(ModelAccess):
             describe(model, stored, roles, local_tensors=self._options.local_tensors),
             self._options.privacy,
         )
+        tensors = replace(tensors, averages=self._options.averages)
         return tensors if privacy is None else privacy.withhold_buffers(tensors, roles)
 
     def flatten(self, tensors: ModelTensors, manifest: Manifest) -> FlatModel:
@@ -87,6 +89,7 @@ class LocalAccess(ModelAccess):
             options.optimizers,
             tensors.buffers,
             local_parameters=tensors.local_parameters,
+            averages=tensors.averages,
             check_model=options.checks.before_checkpoint,
             should_stop=should_stop,
             clock=options.clock,
@@ -153,6 +156,7 @@ class GroupExecutor(SyncExecutor):
             optimizers,
             tensors.buffers,
             local_parameters=tensors.local_parameters,
+            averages=tensors.averages,
             **arguments,
         )
         self._group, self._ask, self._rank = group, group.calls.ask, group.rank

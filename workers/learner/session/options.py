@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, SupportsIndex
 
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
@@ -70,6 +70,8 @@ class Options:
     connect: Callable[[], ClientTransport] | None
     clock: Clock
     privacy: PrivacyGuard | None = None
+    averages: Mapping[str, Tensor] = field(default_factory=dict)
+    """See `ModelTensors.averages`."""
     private_data: bool = False
     corpus_digest: str = ""
     tokenizer: object = None

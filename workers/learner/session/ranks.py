@@ -47,6 +47,7 @@ class RankSession(LearnerSession):
             checks=options.checks,
             learner=options.hello.id,
             local_tensors=options.local_tensors,
+            averages=options.averages,
             copier=options.copier,
             timeout_seconds=options.join_timeout_seconds,
             should_stop=options.should_stop,

@@ -121,6 +121,8 @@ class ModelTensors:
     local_aliases: Mapping[str, str] = field(default_factory=dict)
     local_parameters: Mapping[str, nn.Parameter] = field(default_factory=dict)
     """Owner's name -> local parameter, trainable or frozen. Local buffers are in `buffers`."""
+    averages: Mapping[str, torch.Tensor] = field(default_factory=dict)
+    """The tensors of the script's `ema`, which checkpoints keep too. Each name has a prefix that ends with a colon."""
     withheld: frozenset[str] = frozenset()
     """The buffers that follow the run, but whose changes a privacy budget keeps at this site."""
 
