@@ -67,7 +67,7 @@ def _first_line(path: Path) -> int:
 
 def _ordered(node: ast.AST) -> Iterator[ast.expr]:
     """Yield the expressions that are iterated, except where the order is given up again."""
-    if isinstance(node, ast.SetComp) or _called(node) in ORDER_FREE_CALLS:
+    if isinstance(node, ast.Set | ast.SetComp) or _called(node) in ORDER_FREE_CALLS:
         return
     if isinstance(node, ast.For | ast.comprehension):
         yield node.iter

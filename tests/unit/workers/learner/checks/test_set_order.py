@@ -29,6 +29,7 @@ def test_code_that_takes_the_order_of_a_set_is_found(source):
     [
         "characters = sorted(list(set(text)))",
         "count = len(set(labels))",
+        "both = {*set(first), *set(second)}",
         "seen = set(); seen.update(rows); is_new = [row not in seen for row in rows]",
         "lower = {name.lower() for name in set(names)}",
         "classes = list(dict.fromkeys(labels))",
