@@ -251,8 +251,6 @@ class Launch:
                 view.note(now, f"budget raised from {before:.4g} to {after:.4g} epochs")
         if self.script:
             view.note(now, f"the script's output is in {self.folder.errors('WORKER')}")
-            if self.script.settings.keys().isdisjoint({"run.tokens", "run.rounds"}):
-                view.note(now, "no --tokens or --rounds: the script must set the budget")
         return view
 
     def _chaos_session(self, lines: dict[str, list[str]], policy: RestartPolicy) -> ChaosSession | None:

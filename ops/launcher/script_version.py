@@ -78,7 +78,7 @@ def refusal_of_edits(edits: Sequence[str]) -> str:
         return ""
     return (
         f"{edits_text(edits)} since. Its model is the earlier script's. To train it on with the edit, raise its budget "
-        "with --tokens"
+        "with --tokens, which counts the steps of learner.steps, or the examples of all learner.epochs"
     )
 
 

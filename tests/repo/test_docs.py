@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import click
 import pytest
 
+from isles import Learner
 from isles.ops.chaos.plan_file import read_file
 from isles.ops.cli.main import isles
 from isles.ops.cli.main import run as run_isles
@@ -31,7 +32,6 @@ from isles.ops.settings import section_models
 from isles.ops.tail.timeline import TIMELINE_ONLY
 from isles.proto.config.loader import Override, from_assignment, resolve, variable_name
 from isles.proto.observability.events import EVENTS
-from isles.workers.learner import Learner
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES_INDEX = ROOT / "examples" / "README.md"
