@@ -120,6 +120,7 @@ class RankSession(LearnerSession):
 
         self._group.rank.note_step()
         self._call_on_model("step", lead, lambda: _pack_step(report()))
+        self._local.follow_decay(self.view, self.record)
 
     def ends_loop(self) -> bool:
         if self._local.is_started:
