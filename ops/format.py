@@ -106,7 +106,7 @@ def seconds_text(seconds: float) -> str:
 def brief(seconds: float) -> str:
     """Format a duration that may be below a second: `0.4 ms`, `12 ms`, `1.5 s`."""
     if seconds < 0.995:
-        return f"{rate(seconds * 1000)} ms" if seconds * 1000 >= 100 else f"{seconds * 1000:.2g} ms"
+        return f"{rate(seconds * 1000)} ms" if seconds * 1000 >= 99.5 else f"{seconds * 1000:.2g} ms"
     return seconds_text(seconds)
 
 

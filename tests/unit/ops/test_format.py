@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from isles.ops.format import (
     BARS,
     amount,
+    brief,
     bytes_text,
     counted,
     fragments_text,
@@ -120,3 +121,7 @@ def test_fragments_are_counted_without_the_one_of_buffers() -> None:
 
 def test_a_small_loss_keeps_two_digits():
     assert [loss_text(one) for one in (1.7084, 0.0123, 0.000213, 0.0)] == ["1.708", "0.012", "0.00021", "0.000"]
+
+
+def test_a_latency_that_rounds_to_100_ms_has_no_exponent():
+    assert [brief(seconds) for seconds in (0.0994, 0.0997, 0.1)] == ["99 ms", "99.7 ms", "100 ms"]
