@@ -3,4 +3,4 @@ checkpoint: checkpoints/last.safetensors
 width: 16
 lr: 0.001
 batch_size: 256
-steps: 10000
+steps: 30000
