@@ -1068,7 +1068,7 @@ class Initialised(Message):
 
 
 SKETCH_ROWS_MAX: Final = 256
-"""Shows nearly every split that holds out 2 % of the rows, in a kilobyte."""
+"""Shows nearly every split that holds out 5 % of the rows, in a kilobyte."""
 BATCH_CHECKSUMS_MAX: Final = 16
 """Room for the fields of a batch."""
 
