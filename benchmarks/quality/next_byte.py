@@ -26,6 +26,7 @@ CHARACTERS: Final = 128
 """The text must be ASCII. Half of the embedding's rows then get no gradient, like those of reserved tokens."""
 ROWS: Final = 64
 VALIDATION_SHARE: Final = 0.1
+DTYPES: Final = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
 
 def _losses(weights: Mapping[str, Tensor], windows: Tensor) -> Tensor:
@@ -98,7 +99,7 @@ class NextByteFleet(Fleet):
 
     def __init__(self, task: Task, manifest: Manifest, *, seed: int, num_members: int) -> None:
         super().__init__(task, manifest, seed=seed, num_members=num_members)
-        dtype = getattr(torch, manifest.tensors[0].dtype)
+        dtype = DTYPES[manifest.tensors[0].dtype]
         self._live, self.gradients = self.values.to(dtype), self.gradients.to(dtype)
         for model, live, gradients in zip(self.models, self._live, self.gradients, strict=True):
             self._move_into_row(model, live, gradients)

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import argparse
-import importlib
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -21,7 +20,7 @@ from torch.optim import Optimizer
 from benchmarks.convergence.measurement import configure_process
 from benchmarks.convergence.simulator import Learner, RoundTime, Simulator
 from benchmarks.quality.cases import ISLES
-from benchmarks.quality.next_byte import NextByteFleet, NextByteTask
+from benchmarks.quality.next_byte import DTYPES, NextByteFleet, NextByteTask
 from benchmarks.quality.training import data_parallel, features_of
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.optimizers.copies import OptimizerParamCopies
@@ -59,13 +58,15 @@ class CopyingSimulator(Simulator):
 def find_optimizer(name: str) -> Callable[..., Optimizer]:
     if name in OPTIMIZERS:
         return OPTIMIZERS[name]
-    return partial(importlib.import_module("timm.optim").create_optimizer_v2, opt=name)
+    from timm.optim import create_optimizer_v2  # type: ignore[import-not-found]
+
+    return partial(create_optimizer_v2, opt=name)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--text", type=Path, required=True, help="an ASCII file")
-    parser.add_argument("--dtypes", nargs="+", default=["float32", "bfloat16"], help="of the weights")
+    parser.add_argument("--dtypes", nargs="+", choices=DTYPES, default=list(DTYPES), help="of the weights")
     parser.add_argument("--optimizer", default="adamw", help="adamw, adam, or a name in timm, which must be installed")
     parser.add_argument("--rate", type=float, default=0.006)
     parser.add_argument("--decay", type=float, default=0.3)
@@ -79,7 +80,7 @@ def main() -> None:
     sizes = {"num_learners": given.workers, "num_steps": given.steps, "seed": given.seed, "shards_each": 1}
     print("| Weights | Data parallel | isles |" + " Multiplied |" * given.multiplied)
     for dtype in given.dtypes:
-        recipe = find_optimizer(given.optimizer), given.rate, given.decay, getattr(torch, dtype)
+        recipe = find_optimizer(given.optimizer), given.rate, given.decay, DTYPES[dtype]
         task = cast("Task", NextByteTask(given.text, *recipe))
         wanted = task.validation_loss(data_parallel(task, **sizes)[0])
         fleet = {"spread": SPEED_SPREAD, "round_time": ROUND_TIME, "fleet_class": NextByteFleet} | sizes

@@ -51,7 +51,7 @@ def test_a_rate_on_the_device_is_read_a_step_late(emulator):
 def test_the_decay_of_bfloat16_weights_is_thinned(emulator):
     weight, optimizer, watch, waits = watched(emulator, torch.bfloat16, weight_decay=10.0)
     weight.grad = torch.zeros_like(weight)
-    for _ in range(8):
+    for _ in range(10):
         watch.follow(4, float)
         optimizer.step()
         assert not watch.take()

@@ -32,6 +32,10 @@ ADAPTIVE: Final = tuple(
 """Modules whose step does so with `decoupled_weight_decay`, as AdamW's. Otherwise the decay is a term of the loss."""
 EXACT_DTYPES: Final = ("float32", "float64")
 """In other types, rounding takes the decay from large weights and from those with small updates, but not from all."""
+ROUNDED_MARGIN: Final = 1.3
+"""Their decay is thinned by this further factor, since a loss suffers more from too much of it: rounding holds large
+weights such as a norm's, which would make up for it. Chosen on `benchmarks/quality/weight_decay.py`.
+"""
 CHECK_STEPS: Final = 64
 """Steps between two looks for an optimizer whose steps pass the hooks by."""
 HARMFUL_DECAY: Final = 0.1
@@ -136,7 +140,7 @@ class DecayWatch:
         self._watched: list[_Watched] = []
         self._late: tuple[list[tuple[Optimizer, Step]], HostCopy] | None = None
         """Steps that wait for numbers from a GPU."""
-        self._lengthening = 1.0
+        self._lengthening = self._margin = 1.0
         self._thins = False
         self._num_steps = 0
         self._checked_progress: float | None = None
@@ -156,6 +160,7 @@ class DecayWatch:
         }
         self._slots = {id(parameters[name]): slot for name, slot in slots.items() if name in parameters}
         is_exact = all(dtypes[name] in EXACT_DTYPES for name in slots)
+        self._margin = 1.0 if is_exact else ROUNDED_MARGIN
         for optimizer, is_wrapper in nested_optimizers(self._optimizers):
             groups = getattr(optimizer, "param_groups", None)
             if groups is None:
@@ -226,7 +231,7 @@ class DecayWatch:
             callers = [one for one in nested if any(held is watched.optimizer for held, _ in nested_optimizers([one]))]
             watched.thinner = DecayThinner(watched.optimizer, callers, watched.is_lengthened)
         if watched.thinner is not None:
-            watched.thinner.plan(len(steps), self._lengthening)
+            watched.thinner.plan(len(steps), self._lengthening * self._margin if self._lengthening > 1 else 1)
         return steps
 
     def _count(
