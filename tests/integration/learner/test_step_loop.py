@@ -104,6 +104,30 @@ def test_lost_numbers_are_made_up_for(loop_cluster):
     assert loop_cluster.status().progress == 1
 
 
+def test_a_single_lost_number_is_made_up_for(loop_cluster):
+    first, script = Script(loop_cluster, "a"), Script(loop_cluster, "b")
+    with pytest.warns(UserWarning, match="not the final one"):  # noqa: PT031
+        for step in first.learner.steps(40):
+            if step == 20:
+                break
+            first.train()
+    assert [step for step in script.learner.steps(40) if script.train() is not None] == [*range(21, 39), 38, 39]
+
+
+def test_a_deterministic_run_goes_on_from_its_work_after_a_crash(loop_cluster):
+    sync = loop_cluster.sync.model_copy(update={"is_deterministic": True})
+    script = Script(loop_cluster, sync=sync)
+    with suppress(KeyError):
+        for step in script.learner.steps(60):
+            script.train()
+            if step == 30:
+                raise KeyError
+    again = Script(loop_cluster, sync=sync)
+    seen = [step for step in again.learner.steps(60) if again.train() is not None]
+    assert seen[0] <= 30
+    assert seen[:-1] == sorted(seen[:-1])
+
+
 def test_an_outage_neither_stops_the_numbers_nor_leaves_them_behind(loop_cluster):
     script, seen = Script(loop_cluster), []
     for step in script.learner.steps(400):

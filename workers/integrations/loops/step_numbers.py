@@ -100,13 +100,16 @@ class StepNumbers:
         self._size = self._next_size(done / self._stride, accumulation, 1 + workload.num_peers)
         unmerged = self._scale * workload.tokens_peers / fragments  # of which `done` may count only a part
         in_blocks = 2 * BLOCK_MAX * self._stride * (1 + workload.num_peers)
+        if self._goes_back:  # the last number is in the budget, so all that is missing may be its work
+            done = max(0, min(done, self.end - self._stride))
+        is_exact = self._goes_back or (learner.record.sync.is_deterministic and not self._serial)
         self._serial += 1
         self._asked = AskSteps(
             serial=self._serial,
             count=self._size * self._stride,
             multiple=accumulation * self._stride,
             done=done,
-            lead_max=0 if self._goes_back else math.ceil(unmerged + in_blocks + RUN_SHARE_MAX * self.end),
+            lead_max=0 if is_exact else math.ceil(unmerged + in_blocks + RUN_SHARE_MAX * self.end),
             end=max(0, self.end),
             rate_share=self._rate_share(),
         )
