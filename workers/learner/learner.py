@@ -197,6 +197,7 @@ class Learner:
 
     _is_own_loop = True
     """False for the callbacks and the built-in trainer, which see to generators, schedulers and signals themselves."""
+    _horizon: AverageHorizon | None = None
     _calls_step = True
     """Whether the script calls `step`. False once it has begun `steps` or `epochs`."""
 
@@ -410,6 +411,8 @@ class Learner:
             self._check_length()
             self._stop_hooks()
             session.drain(timeout_seconds, is_final_wanted=True)
+            if self._horizon is not None:
+                self._horizon.finish()
             self._exit_if_signalled()
         return bool(session.holds_final)
 
@@ -883,7 +886,8 @@ class Learner:
         """Return the check of the script's weight average. Call it before the join replaces the weights."""
         options = self._options
         if isinstance(options.averages, AverageTensors):
-            return AverageHorizon(options.averages, lambda: self._session.view)
+            self._horizon = AverageHorizon(options.averages, lambda: self._session.view)
+            return self._horizon
         return (
             UndeclaredAverage(options.model, options.optimizers, self._spoils_averages) if self._is_own_loop else None
         )

@@ -95,6 +95,24 @@ def test_a_restart_keeps_the_average_and_a_new_worker_begins_at_the_runs_weights
     assert torch.equal(new.weight, new.model.weight)
 
 
+def test_a_worker_that_returns_after_the_end_saves_no_stale_average(loop_cluster, tmp_path):
+    def run(script, end=None):
+        for step in script.learner.steps(200):
+            script.train(1.0)
+            script.average(0.5)
+            if step == end:
+                break
+        script.learner.close()
+        return script
+
+    options = {"sync": loop_cluster.sync, "checkpoint_dir": tmp_path}
+    with pytest.warns(UserWarning, match="not the final one"):
+        run(Script(loop_cluster, **options), 30)
+    run(Script(loop_cluster, "b", sync=loop_cluster.sync))
+    again = run(Script(loop_cluster, **options))
+    assert torch.allclose(again.weight, again.model.weight, atol=1e-4)
+
+
 @pytest.mark.parametrize("use", ["average", "snapshot", "teacher"])
 def test_only_a_copy_that_moves_like_an_average_must_be_declared(loop_cluster, use):
     script, peer = (Script(loop_cluster, name, "undeclared", sync=loop_cluster.sync) for name in "ab")

@@ -14,6 +14,7 @@ from isles.workers.learner.tensors.names import named_tensors
 PREFIX: Final = "ema:"
 """Before the average's names in a checkpoint."""
 WORK: Final = f"{PREFIX}work"
+LOG_DECAY: Final = f"{PREFIX}log_decay"
 
 
 class AverageTensors(Mapping[str, Tensor]):
@@ -25,11 +26,13 @@ class AverageTensors(Mapping[str, Tensor]):
     def __init__(self, model: nn.Module, ema: Any) -> None:
         self.work = torch.tensor(-1.0, dtype=torch.float64, device="cpu")
         """The run's work that the average covers. Negative until a start or a checkpoint sets it."""
+        self.log_decay = torch.zeros_like(self.work)
+        """The logarithm of the script's decay for one unit of work, as last seen."""
         own = named_tensors(model)
         names = {id(one): name for name, one in reversed(own.items())}
         found = {key: get for key, get in _getters(ema).items() if id(get()) not in names}  # it may hold the model
         self._sources: list[tuple[str, Tensor]] = []
-        self._getters: dict[str, Callable[[], Tensor]] = {WORK: lambda: self.work}
+        self._getters: dict[str, Callable[[], Tensor]] = {WORK: lambda: self.work, LOG_DECAY: lambda: self.log_decay}
         paired = _pair(model, ema, {key: get() for key, get in found.items()})
         for key, get in found.items():
             source = paired.get(key)

@@ -64,7 +64,7 @@ class AverageHorizon(Check):
         self._before: Tensor | None = None
         self._own_log: Tensor | float = 0.0
         """The logarithm of the script's decay since the last reading."""
-        self._log_per_token = self._owed_log = 0.0
+        self._owed_log = 0.0
         self._num_steps = self._tokens = 0
 
     @torch.no_grad()
@@ -86,13 +86,13 @@ class AverageHorizon(Check):
         self._before = mean
         self._num_steps += 1
         if self._num_steps % READ_STEPS == 0 and (own_log := float(self._own_log)):
-            self._own_log, self._log_per_token = 0.0, own_log / max(1, self._view().tokens - self._tokens)
+            self._own_log = 0.0
+            self._average.log_decay.fill_(own_log / max(1, self._view().tokens - self._tokens))
             self._catch_up(WEIGHT_MIN)
 
-    def close(self) -> None:
-        if self._before is not None:
-            self._catch_up(0.0)
-            self._before = None
+    def finish(self) -> None:
+        """Cover the rest of the run. Call it on the final weights: a worker that returns late has only older ones."""
+        self._catch_up(0.0)
 
     @torch.no_grad()
     def _catch_up(self, weight_min: float) -> None:
@@ -102,7 +102,7 @@ class AverageHorizon(Check):
         if not view.budget["tokens"]:  # a budget in rounds does not count them
             others = own * (view.workload or {}).get("num_peers", 0)
         average.work.fill_(view.work_done)
-        self._owed_log += self._log_per_token * max(0.0, others)
+        self._owed_log += float(average.log_decay) * max(0.0, others)
         if (weight := -math.expm1(self._owed_log)) > weight_min:
             for mean, source in average.pairs:
                 local(mean).lerp_(local(source).to(local(mean)), weight)
