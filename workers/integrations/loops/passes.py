@@ -18,9 +18,9 @@ FIRST_ACCUMULATION_MAX: Final = 64
 
 
 class Passes:
-    """Follows the optimizers until `close`."""
+    """Follows the optimizers until `close`. `stated` is the `accumulation`, or 0 if only the steps show it."""
 
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer], stated: int = 0) -> None:
         hookable = {with_step_hooks(one) for one, _ in nested_optimizers(optimizers)}
         self._hooks = [one.register_step_post_hook(self._after_step) for one in hookable if one is not None]
         self.has_stepped = False
@@ -28,7 +28,7 @@ class Passes:
         self.num_unstepped = 0
         """Passes since the last one with an optimizer step."""
         self._recent: deque[int] = deque(maxlen=RECENT_STEPS)
-        self._accumulation = 0
+        self._accumulation = self._stated = stated
 
     @property
     def accumulation(self) -> int:
@@ -50,7 +50,7 @@ class Passes:
         self.num_unstepped += 1
         if has_stepped:
             self._recent.append(self.num_unstepped)
-            self._accumulation, self.num_unstepped = median_low(self._recent), 0
+            self._accumulation, self.num_unstepped = self._stated or median_low(self._recent), 0
         return has_stepped
 
     def close(self) -> None:

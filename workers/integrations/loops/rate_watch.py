@@ -69,6 +69,11 @@ class RateWatch:
                 f"it from the loop's step, or from learner.step_number. {REMEDY}"
             )
 
+    def end_epoch(self) -> None:
+        """Compare no steps across epochs. With one step in each, a rate that follows the epoch falls evenly too."""
+        while len(self._steps) > 1:
+            self._steps.popleft()
+
     def compare(self, own: float | None, peer: float, progress: float) -> None:
         """Take over another worker's rate after joining. Later, raise ScriptError if the two stay apart."""
         is_first = own is None

@@ -70,7 +70,7 @@ class RunLoop:
         self._cooldown: RunSchedule | None = None
         self._turns: SaveTurns | None = None
         self._stall, self._pid = PeerStallWatch(learner), os.getpid()
-        self.passes = Passes(())
+        self.passes, self.stated_accumulation = Passes(()), 0
         given, new_run = None if options.new_run is None else options.new_run.budget, learner._new_run()
         assert new_run is not None
         new_run = replace(new_run, task_settings={**new_run.task_settings, **settings})
@@ -107,7 +107,7 @@ class RunLoop:
             raise UsageError(f"learner.{self.length.kind} can be iterated only once. Put all training into one loop.")
         self._has_begun = True
         atexit.register(self.learner.close)
-        self.passes = Passes(self.learner._options.optimizers)
+        self.passes = Passes(self.learner._options.optimizers, self.stated_accumulation)
         for scheduler in self._schedulers:
             scheduler.attach()
         return self._guarded()
@@ -203,6 +203,8 @@ class RunLoop:
         """Begin code that every worker runs, such as that between two epochs."""
         for scheduler in self._schedulers:
             scheduler.end_batches()
+        if self._rates is not None:
+            self._rates.end_epoch()
         if self._turns is not None:
             self._turns.begin()
 

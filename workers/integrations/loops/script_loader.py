@@ -43,6 +43,12 @@ class ScriptLoader:
     def num_examples(self) -> int:
         return len(cast(Sized, self.base.dataset))
 
+    @property
+    def accumulation(self) -> int:
+        """The batches in Accelerate's optimizer step, or 0. It also steps where a worker's epoch ends."""
+        num_steps: int = getattr(getattr(self.original, "gradient_state", None), "num_steps", 0)
+        return num_steps if num_steps > 1 else 0
+
     def epoch_examples(self, num_ranks: int) -> int:
         """Return the examples in one epoch. A sampler of the script's may read more or fewer than the data set has."""
         return self.num_examples if self.is_divisible else len(self.original) * self.batch_size * num_ranks

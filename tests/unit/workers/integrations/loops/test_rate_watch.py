@@ -50,6 +50,15 @@ def test_a_lone_worker_a_warm_up_and_the_runs_progress_pass():
     assert train(lambda own, _: 1 - own / 1000, may_follow_progress=True) > 0
 
 
+def test_a_rate_that_follows_the_epoch_passes_with_one_step_in_each():
+    optimizer, watch = make()
+    for epoch, number in enumerate(NUMBERS):
+        optimizer.param_groups[0]["lr"] = 1 - epoch / len(NUMBERS)
+        watch.end_step(number, may_follow_progress=False)
+        watch.end_epoch()
+    assert watch.share == pytest.approx(1 / len(NUMBERS))
+
+
 def test_rates_that_stay_apart_are_refused():
     _, watch = make()
     for percent in range(50, 57):
