@@ -40,19 +40,20 @@ class BatchWatch(Check):
         self.checksum: int | None = None
         """Set after the last watched batch. Never if the inputs hardly vary: all learners may need all of those."""
         self._model = model
-        self._steps_left = WATCHED_STEPS_MAX
+        self._steps_left = 1 + WATCHED_STEPS_MAX  # the first is not watched
         self._checksums: list[int] = []
 
     def after_step(self, step: StepReport) -> None:
-        if step.cursor:  # the broker divides the data
-            self._steps_left = 0
-        self.end_step()
+        if self._steps_left:
+            if step.cursor:  # the broker divides the data
+                self._steps_left = 1
+            self.end_step()
 
     def end_step(self) -> None:
         """Watch the next step, if it is one of the first."""
         self.close()
+        self._steps_left = max(0, self._steps_left - 1)
         if self._steps_left:
-            self._steps_left -= 1
             for module in (self._model, *self._model.children()):  # a script may call other methods than `forward`
                 hook = nn.Module.register_forward_pre_hook(module, self._hash_inputs, prepend=True, with_kwargs=True)
                 self._hooks.enter_context(uncopied(hook))

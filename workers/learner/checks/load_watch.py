@@ -98,7 +98,8 @@ class LoadWatch(Check):
                 self._own[name].add(sample(parameter), is_reference=True)
 
     def after_step(self, step: StepReport) -> None:
-        self.before_checkpoint()
+        if self._own:
+            self.before_checkpoint()
 
     def before_checkpoint(self) -> None:
         if not self._own:

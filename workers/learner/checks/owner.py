@@ -43,7 +43,8 @@ class Checks:
         self._loads: LoadWatch
         self._audit: StateAudit | None = None
         self._started: list[Check] = []
-        self._is_closed = False
+        self._after_step: list[Callable[[StepReport], None]] = []
+        """Empty before the start and after `close`."""
         self._refusal: Exception | None = None
         self._note: tuple[Path, str] | None = None
 
@@ -93,22 +94,23 @@ class Checks:
         """Start further checks."""
         for check in checks:
             self._started.append(check)
+            self._after_step.append(check.after_step)
             check.start()
 
     def after_step(self, step: StepReport) -> None:
-        self._run(() if self._is_closed else self._started, lambda check: check.after_step(step))
+        self._run(self._after_step, step)
 
     def before_checkpoint(self) -> None:
-        self._run(self._started, lambda check: check.before_checkpoint())
+        self._run([check.before_checkpoint for check in self._started])
 
     def close(self) -> None:
-        self._is_closed = bool(self._started)  # a start that has failed may be repeated
+        self._after_step.clear()
         for check in reversed(self._started):
             check.close()
 
     def before_swap(self) -> None:
         """Sample the parameters before the loop changes them in ways that no hook sees."""
-        if self._started and not self._is_closed:
+        if self._after_step:
             self._loads.take_reference()
 
     def find_suspects(self) -> None:
@@ -125,12 +127,12 @@ class Checks:
                 with suppress(OSError):
                     path.write_text(heading + str(refusal), encoding="utf-8")
 
-    def _run(self, checks: Sequence[Check], call: Callable[[Check], None]) -> None:
+    def _run(self, calls: Sequence[Callable[..., None]], *arguments: object) -> None:
         if self._refusal is not None:
             raise self._refusal
         try:
-            for check in checks:
-                call(check)
+            for call in calls:
+                call(*arguments)
         except REFUSALS as refusal:
             self.remember(refusal)
             raise
