@@ -39,7 +39,12 @@ FORK_SERVER = {
     ("tests/support/fork_server/server.py", "exec"),
     ("tests/support/startup/sitecustomize.py", "runpy"),
 }
-"""The only exceptions: it calls `prctl` and `setns`, and runs a test's own prelude and command. It has no address."""
+"""It calls `prctl` and `setns`, and runs a test's own prelude and command. It has no address."""
+SAVE_TURNS = {
+    ("workers/integrations/loops/save_turns.py", "torch.save"),
+    ("tests/unit/workers/integrations/loops/test_last_pass.py", "torch.save"),
+}
+"""The only other exceptions: a script's own call waits for its turn. Nothing is loaded."""
 
 NAMES_BY_VALUE = {
     "benchmarks/hospitals/with_isles.py": "its table of modules to preload",
@@ -70,6 +75,10 @@ NAMES_BY_VALUE = {
     "workers/trainer/models/casting.py": "methods of the loaded model's layers",
     "workers/integrations/stream_stages.py": "what datasets asks of a stage of its own pipeline",
     "workers/integrations/lightning_callback.py": "two fixed attributes of the script's own loader",
+    "workers/integrations/loops/last_pass.py": "the buffers of the script's own model",
+    "workers/integrations/loops/script_loader.py": "the attribute in which the script's wrapper holds its loader",
+    "workers/integrations/loops/shared_loader.py": "what the script asks of its own loader",
+    "workers/learner/loop/average_tensors.py": "the tensors of the script's own average",
     "workers/learner/loop/reshuffling.py": "two fixed attributes of the script's own loader",
     "ops/cli/main.py": "modules of the table of commands",
     "ops/settings.py": "modules and models of the table of sections",
@@ -151,7 +160,7 @@ def test_no_file_unpickles_evaluates_or_starts_a_shell(all_files: list[Path], ro
         for node in nodes
         if (name := unsafe_name(node)) is not None
     }
-    assert found == FORK_SERVER
+    assert found == FORK_SERVER | SAVE_TURNS
 
 
 def test_no_string_or_script_unpickles(text_files: list[Path], root: Path) -> None:

@@ -21,6 +21,7 @@ from isles.workers.learner.loop.average_tensors import AverageTensors
 from isles.workers.learner.optimizers.copies import nested_optimizers
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.tensors.inspection import has_memory
 from isles.workers.learner.tensors.samples import sample
 
 READ_STEPS: Final = 8
@@ -126,7 +127,8 @@ class UndeclaredAverage(Check):
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], is_wrong: Callable[[], bool]) -> None:
         super().__init__()
         self._optimizers, self._is_wrong = optimizers, is_wrong
-        matrices = (one for one in model.parameters() if one.requires_grad and one.dim() > 1 and sample(one).any())
+        trained = (one for one in model.parameters() if one.requires_grad and _has_values(one))
+        matrices = (one for one in trained if one.dim() > 1 and sample(one).any())
         self._parameter = next(matrices, None)
         self._copies = [] if self._parameter is None else _find_copies(self._parameter)
         self._before: list[Tensor] = []
@@ -181,13 +183,19 @@ def _is_copy(values: Tensor, of_model: Tensor) -> bool:
     return values.shape == of_model.shape and torch.allclose(values.float().cpu(), of_model.float().cpu(), rtol=0.01)
 
 
+def _has_values(tensor: Tensor) -> bool:
+    """Return False for a tensor that cannot be sampled. If it is the model's, the join refuses it."""
+    is_dense = not (nn.parameter.is_lazy(tensor) or tensor.is_nested) and has_memory(local(tensor))
+    return is_dense and tensor.is_floating_point()
+
+
 def _find_copies(parameter: Tensor) -> list[Tensor]:
     """Return other tensors with the parameter's values. Nothing refers to them, so the heap is searched."""
     own = sample(parameter)
     return [
         one
         for one in gc.get_objects()
-        if type(one) in (Tensor, nn.Parameter, type(parameter)) and one.shape == parameter.shape
-        if one.is_floating_point() and one.layout == torch.strided and not one.is_meta and one.grad_fn is None
+        if type(one) in (Tensor, nn.Parameter, type(parameter)) and _has_values(one)
+        if one.shape == parameter.shape and one.grad_fn is None
         if local(one).data_ptr() != local(parameter).data_ptr() and _is_copy(sample(one), own)
     ]

@@ -204,7 +204,8 @@ def _copy_for(optimizer: SGD, scheduler: LRScheduler) -> LRScheduler:
     twin = copy.copy(scheduler)
     twin.optimizer = optimizer
     twin.base_lrs = list(map(float, getattr(scheduler, "base_lrs", ())))  # a tensor would be written to
-    vars(twin)["_schedulers"] = [_copy_for(optimizer, part) for part in vars(scheduler).get("_schedulers", ())]
+    if parts := vars(scheduler).get("_schedulers"):
+        vars(twin)["_schedulers"] = [_copy_for(optimizer, part) for part in parts]
     return twin
 
 

@@ -6,8 +6,13 @@ from isles.proto.run.record import Budget
 from isles.workers.learner.session.view import View, pack_view, unpack_view
 
 
+NO_VALIDATIONS = {"comm_thread.watch.state": None}
+
+
 class RaisedMeanwhile:
     """A run whose budget is doubled once its progress has been read."""
+
+    work_done = 10
 
     def __init__(self):
         self.record = MagicMock(run="main", budget=Budget(tokens=10))
@@ -28,5 +33,5 @@ class RaisedMeanwhile:
 
 def test_all_properties_follow_a_budget_that_is_raised_while_they_are_read(monkeypatch):
     monkeypatch.setattr("isles.workers.learner.session.view.SavedState", MagicMock())
-    copy = unpack_view(pack_view(View(MagicMock(run_progress=RaisedMeanwhile()))))
+    copy = unpack_view(pack_view(View(MagicMock(run_progress=RaisedMeanwhile(), **NO_VALIDATIONS))))
     assert (copy.budget["tokens"], copy.progress, copy.budget_reached) == (20, 0.5, False)
