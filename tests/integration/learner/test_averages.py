@@ -113,7 +113,7 @@ def test_a_worker_that_returns_after_the_end_saves_no_stale_average(loop_cluster
     assert torch.allclose(again.weight, again.model.weight, atol=1e-4)
 
 
-@pytest.mark.parametrize("use", ["average", "snapshot", "teacher"])
+@pytest.mark.parametrize("use", ["average", "snapshot", "teacher", "twin"])
 def test_only_a_copy_that_moves_like_an_average_must_be_declared(loop_cluster, use):
     script, peer = (Script(loop_cluster, name, "undeclared", sync=loop_cluster.sync) for name in "ab")
     steps = script.learner.steps(1000)
@@ -125,6 +125,9 @@ def test_only_a_copy_that_moves_like_an_average_must_be_declared(loop_cluster, u
                 script.average()
             elif use == "snapshot" and step % 5 == 0:
                 script.copy.load_state_dict(script.model.state_dict())
+            elif use == "twin":
+                script.copy(torch.randn(2, 16)).sum().backward()
+                script.average()
             if step > 300:
                 raise KeyError
     assert (step > 300) == (use != "average")

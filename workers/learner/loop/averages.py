@@ -116,7 +116,7 @@ class AverageHorizon(Check):
 
 
 class UndeclaredAverage(Check):
-    """Follows the copies of one parameter that exist before the join. A frozen teacher and a snapshot pass.
+    """Follows the copies of one parameter that exist before the join. A frozen teacher, a snapshot and a twin pass.
 
     Args:
         model: The script's model.
@@ -136,6 +136,13 @@ class UndeclaredAverage(Check):
         """The parameter's samples in the present window."""
         self._num_steps = self._num_windows = 0
         self._window_at = 1
+        self._trained: set[int] = set()
+        """The IDs of the copies that have had gradients, as a second network with the same initial weights does."""
+
+    def start(self) -> None:
+        for copy in (one for one in self._copies if one.requires_grad):
+            hook = copy.register_post_accumulate_grad_hook(lambda one: self._trained.add(id(one)))  # type: ignore[no-untyped-call]
+            self._hooks.callback(hook.remove)
 
     @torch.no_grad()
     def after_step(self, step: StepReport) -> None:
@@ -158,7 +165,8 @@ class UndeclaredAverage(Check):
 
     def _has_averaged(self, copy: Tensor, before: Tensor) -> bool:
         now = sample(copy)
-        if any(torch.equal(now, seen.to(now)) for seen in self._seen) or self._is_optimizers(copy):
+        is_snapshot = any(torch.equal(now, seen.to(now)) for seen in self._seen)
+        if is_snapshot or id(copy) in self._trained or self._is_optimizers(copy):
             return False
         before, now, source = before.float(), now.float(), self._seen[-1].to(now.device).float()
         return bool(torch.cosine_similarity(now - before, source - before, dim=0, eps=1e-30) > 0.5)
