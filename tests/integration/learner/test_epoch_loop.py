@@ -51,8 +51,8 @@ def test_each_epoch_trains_each_row_once_and_all_end_on_the_final_weights(loop_c
 
 @pytest.mark.parametrize(
     ("options", "sizes"),
-    [({}, [8, 7, 2]), ({"drop_last": True}, [8, 8]), ({"num_workers": 1}, [8, 7, 2])],
-    ids=["no single row", "drop_last", "prefetching"],
+    [({}, [8, 5, 4]), ({"drop_last": True}, [8, 8]), ({"num_workers": 1}, [8, 5, 4])],
+    ids=["no tiny batch", "drop_last", "prefetching"],
 )
 def test_a_lone_worker_has_the_batches_of_one_machine(loop_cluster, options, sizes):
     epochs, _ = train(Script(loop_cluster), loader(17, **options), 3)

@@ -59,7 +59,9 @@ class LeasedRows(LeasedBatches):
         self._full = script.batch_size * learner.data_world_size
         self._least = min(2, script.batch_size) * learner.data_world_size
         """The smallest batch over all ranks. BatchNorm cannot train on a single row."""
-        super().__init__(learner, script.num_examples, _Reserve(self._least), example_tokens=Fraction(1))
+        self._tail = self._least if script.drops_last else max(self._least, self._full // 2)
+        """A shorter last batch is evened out with the one before. Each worker has one, and its gradient is noisy."""
+        super().__init__(learner, script.num_examples, _Reserve(self._tail), example_tokens=Fraction(1))
         self._drops_last = script.drops_last
         self._is_making_up = False
         self._loader = script.with_batches(_Draws(self, script.batch_size))
@@ -84,14 +86,14 @@ class LeasedRows(LeasedBatches):
         if self._is_making_up:
             return min(full, max(least, self._order.num_examples))
         self._leases.adopt()
-        while (left := self._num_left) < full + least and self._lease_more(full + least):
+        while (left := self._num_left) < full + self._tail and self._lease_more(full + self._tail):
             pass
-        if left >= full + least or left == full:
+        if left >= full + self._tail or left == full:
             return full
         if learner.is_awaiting_shards and not learner.stop_requested:  # an outage, in which `draw` chooses the rows
             return min(full, max(least, self._order.num_examples))
         if left > full:
-            return left - least if left >= 2 * least and not self._drops_last else full
+            return left - left // 2 if left >= 2 * least and not self._drops_last else full
         return 0 if self._drops_last or left < least else left
 
     def batches(self) -> Iterator[Any]:
