@@ -44,7 +44,8 @@ def sketch_rows(dataset: Any, sampler: Any) -> RowSketch | None:
     places = [_mix(positions.astype(np.uint64) + np.uint64(len(source) << 32)) for source, positions in parts]
     contents = [_contents(*part) if len(part[0]) <= HASHED_ROWS_MAX else None for part in parts]
     hashes = np.concatenate([one if known is None else known for one, known in zip(places, contents, strict=True)])
-    rows = np.unique(hashes >> np.uint64(32))
+    rows = np.sort((hashes >> np.uint64(32)).astype(np.uint32))
+    rows = np.append(rows[:1], rows[1:][rows[1:] != rows[:-1]])  # `np.unique` takes many times as long
     return RowSketch(
         lowest=tuple(rows[:SKETCH_ROWS_MAX].tolist()),
         count=len(indices),
