@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
@@ -30,6 +30,9 @@ from isles.workers.trainer.data.streaming.parts import PART_BYTES_MAX
 from isles.workers.trainer.data.streaming.source import Converter, StreamedSource
 from isles.workers.trainer.data.streaming.stores import File
 from isles.workers.trainer.data.text import TOKEN_TYPE, TextBuilder, decode_example
+
+CLEAN_ROWS_MIN: Final = 1000
+"""A sample of this many rows without a loss shows that a source loses less than the limit."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +74,8 @@ def open_streams(
     def sample(source: StreamedSource, listing: Listing) -> _Sample:
         notes.rows = RowCounts()
         examples, counts = source.sample(notes), notes.rows
-        if source.has_small_sample and ((is_fitted and counts.lengths) or settings.limits_skipped_rows):
+        may_lose_rows = settings.limits_skipped_rows and (counts.lost or counts.num_kept < CLEAN_ROWS_MIN)
+        if source.has_small_sample and ((is_fitted and counts.lengths) or may_lose_rows):
             full = _counts_of_full_sample(listing, source.settings, make_builder)
             counts = full if full.lengths or full.lost else counts
         lengths.append(RowLengths(listing.store.label, list(counts.lengths.items())))
