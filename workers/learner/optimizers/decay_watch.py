@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from isles.proto.errors import UsageError
+from isles.proto.errors import ScriptError
 from isles.proto.run.manifest import Manifest
 from isles.workers.learner import private_names
 from isles.workers.learner.optimizers.copies import nested_optimizers
@@ -192,7 +192,7 @@ class DecayWatch:
             may_refuse: False for a run of an earlier release.
 
         Raises:
-            UsageError: If a decay can be neither reported nor thinned, and would be harmful.
+            ScriptError: If a decay can be neither reported nor thinned, and would be harmful.
         """
         self._lengthening = lengthening
         for one in self._watched if has_copies else ():
@@ -260,7 +260,7 @@ class DecayWatch:
         num_left = CHECK_STEPS * (1 - progress) / (progress - before) if before and progress > before else 0.0
         if (total := self._unseen + share * num_left / 2) > HARMFUL_DECAY:
             name = type(self._watched[shares.index(share)].optimizer).__name__
-            raise UsageError(
+            raise ScriptError(
                 f"The steps of {name} run no optimizer hooks, as in a CUDA graph, so the outer would multiply its "
                 f"weight decay by about {self._lengthening:.1f}. Learning rate x weight decay x steps comes to about "
                 f"{total:.2g} in this run, and above {HARMFUL_DECAY} that raises the loss. Call the step of a "
