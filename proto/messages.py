@@ -1081,6 +1081,8 @@ class RowSketch(Part):
     count: Count
     positions: Count
     """A checksum of the rows' positions in the data sets that they were selected from, in any order."""
+    contents: Count
+    """A checksum of all rows' hashes, in any order."""
 
 
 class Draws(Part):

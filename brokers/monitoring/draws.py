@@ -64,5 +64,8 @@ def overlap_partly(one: RowSketch, other: RowSketch) -> bool:
     first, second = ({row for row in sketch.lowest if row <= min(cut, default=row)} for sketch in (one, other))
     if len(first & second) < SHARED_ROWS_MIN * max(1, len(first), len(second)):
         return False
-    is_other_selection = one.count == other.count and one.positions != other.positions  # shows even a single row
+    # This shows even a single row. Rounding changes only the contents, and another order of files only the positions.
+    is_other_selection = (
+        one.count == other.count and one.positions != other.positions and one.contents != other.contents
+    )
     return is_other_selection or min(len(first - second), len(second - first)) >= OWN_ROWS_MIN

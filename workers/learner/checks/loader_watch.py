@@ -30,8 +30,6 @@ STEPS_MAX: Final = 2 * NUM_ROWS
 """Steps in which to find them."""
 WINDOW: Final = 8
 """Consecutive rows by which an irregular field is told from a counter or a cycle."""
-UNREADABLE: Final = (RuntimeError, TypeError, ValueError, LookupError)
-"""As for sparse and nested tensors. A script's data may be anything."""
 
 
 class LoaderWatch(Check):
@@ -68,7 +66,7 @@ class LoaderWatch(Check):
         if self._pass.iterator is None:  # any loader may have been read before the first step
             drawn = drawn[-1:]
         if len(drawn) == 1 and not step.cursor:  # a second loader may be for a validation
-            with suppress(*UNREADABLE):
+            with suppress(Exception):  # a script's data may be anything, such as sparse tensors or lazy objects
                 self._add(*drawn[0])
         if step.cursor or self.checksums or not self._steps_left:
             self._stop()
