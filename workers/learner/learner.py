@@ -39,6 +39,7 @@ from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.checks.check import Check
+from isles.workers.learner.checks.local_training import missing_folder
 from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.environment import (
     FROM_ENV,
@@ -66,7 +67,6 @@ from isles.workers.learner.seeding import DATA_SEEDS, script_seed
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.interface import LearnerSession
 from isles.workers.learner.session.local import LocalSession
-from isles.workers.learner.session.local_checks import missing_folder
 from isles.workers.learner.session.options import (
     Options,
     check_names,

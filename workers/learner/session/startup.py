@@ -31,6 +31,7 @@ from isles.workers.learner.checkpoint import (
     read_counters,
     write_record,
 )
+from isles.workers.learner.checks.local_training import START_OVER, check_training_is_kept
 from isles.workers.learner.comm.fingerprints import ONE_WORKER_ONLY, check_corpus, check_script
 from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times, with_origin
 from isles.workers.learner.comm.join_progress import await_heads
@@ -49,7 +50,6 @@ from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.session.checkpoint_schedule import DEFAULT_SECONDS, CheckpointSchedule
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.executor import SyncExecutor
-from isles.workers.learner.session.local_checks import START_OVER, check_training_is_kept
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.progress import OwnProgress
