@@ -19,6 +19,8 @@ STEP_SECONDS: Final = 45.0
 """Longest wait for the end of a step. It leaves time to save within the minute that Compose allows."""
 MERGE_SECONDS: Final = 10.0
 """Longest wait for the merge after that. The checkpoint keeps the work that is still unmerged."""
+SAVE_SECONDS: Final = 120.0
+"""Longest time for that whole save, since a device that hangs would block it too."""
 CLEAN_UP_SECONDS: Final = 15.0
 """Time for a script's `finally` blocks and exit hooks. A `multiprocessing.Pool` whose processes died never closes."""
 ECHO_SECONDS: Final = 2.0
@@ -90,6 +92,7 @@ class Deadline:
             for gate in seized:
                 gate.release()
             return
+        self._start("save", SAVE_SECONDS, self.exit)
         for gate, may_leave in late.items():
             outcome = "Saving its last step." if may_leave else "It will resume from its last checkpoint, if any."
             report(f"isles: worker {gate.name} ended no step within {STEP_SECONDS:g} s of SIGTERM. {outcome}")
