@@ -315,7 +315,6 @@ class Learner:
         self._session: LearnerSession = self._local
         """Replaced by a `RankSession` around `_local` if the model turns out to have other ranks."""
         self._scaler = StepScaler(self._options.optimizers)
-        self._loader_hooks = LoaderHooks(model)
         self._gate = StepGate(model, self._options.optimizers)
         protect_loader_workers(self)
 
@@ -351,7 +350,7 @@ class Learner:
         """
         self._check_not_started("Create a new Learner to join again.")
         try:
-            self._options.schedule = self._schedule.prepare() or self._options.schedule
+            self._options.schedule = self._schedule.prepare(self) or self._options.schedule
             averages = self._check_averages()
             self._choose_session()
             self._session.start(self._wanted_budget)
@@ -468,7 +467,6 @@ class Learner:
                 Except for `local_tensors`, the worker has then left.
         """
         self._check_not_validating()
-        self._schedule.check()
         if (privacy := self._options.privacy) is not None:
             tokens, cursor, metrics = privacy.take_tokens(), None, metrics if "metrics" in privacy.share else None
             # How often a loop calls this between noisy steps may depend on the size of the batch.
@@ -873,7 +871,7 @@ class Learner:
     def _start_own_loop(self) -> None:
         if self._options.privacy is None:  # whose guard keeps the generators secret
             self._reseed()
-        self._schedule.start(self)
+        self._checks.add(self._schedule)
         self._progress_at_start = self._session.view.merged_progress
         if self._calls_step and self.record.has_strict_checks:
             options = self._options
@@ -906,7 +904,8 @@ class Learner:
         derive = partial(script_seed, record, start, self.num_steps, is_private=is_private)
         seed = ScriptGenerators(self._options.model, self.broadcast).reseed(derive, self.data_rank)
         lasting_seed = learner_seed(record.seed, self.name, 0)
-        self._loader_hooks.start(state, seed % DATA_SEEDS, lasting_seed % DATA_SEEDS, self.data_world_size)
+        seeds = seed % DATA_SEEDS, lasting_seed % DATA_SEEDS
+        self._checks.add(LoaderHooks(self._options.model, state, *seeds, self.data_world_size))
 
     def _follow_run(self) -> None:
         """Set the rates of the next step, or leave because of a signal or a lost broker."""
@@ -951,8 +950,6 @@ class Learner:
     def _stop_hooks(self) -> None:
         self._gate.begin_leaving()
         self._checks.close()
-        self._schedule.close()
-        self._loader_hooks.close()
         self._local.decay.close()
         self._scaler.close()
 

@@ -80,11 +80,14 @@ def test_a_scheduler_that_was_not_given_is_refused_before_any_work(make_cluster)
         script.learner(cluster).start()
     with pytest.raises(UsageError, match=r"not given: StepLR\."):
         script.learner(cluster, scheduler=script.schedulers[0], scheduler_steps=STEPS).start()
-    with (late := Script(None)).learner(cluster) as learner:
-        late.schedulers, late.counts = [lr.StepLR(late.optimizer, 1)], [STEPS]
+    learner = (late := Script(None)).learner(cluster)
+    learner.start()
+    late.schedulers, late.counts = [lr.StepLR(late.optimizer, 1)], [STEPS]
+    for call in (lambda: late.train(1, learner), learner.drain):  # a script cannot catch the refusal and go on
         with pytest.raises(UsageError, match="not given: StepLR"):
-            late.train(1, learner)
-        assert learner.num_steps == 0
+            call()
+    learner.close()
+    assert learner.num_steps == 0
 
 
 def test_a_warm_up_before_another_scheduler_is_not_stretched_over_the_run(make_cluster):

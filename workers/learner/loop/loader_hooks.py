@@ -15,38 +15,37 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from isles.workers.learner.checks.check import Check
 from isles.workers.learner.loader_signals import shield_spawned_workers
 from isles.workers.learner.loop.reshuffling import reshuffle
 from isles.workers.learner.seeding import SEED_BITS
 from isles.workers.learner.shared_patch import SharedPatch
 
 
-class LoaderHooks:
-    """One learner's use of the hooks."""
+class LoaderHooks(Check):
+    """One learner's use of the hooks. Create it just after torch was reseeded. Both seeds are the same on all ranks.
 
-    def __init__(self, model: nn.Module) -> None:
+    Args:
+        model: The script's model.
+        script_state: The state of torch's generator before that.
+        order_seed: Shifts the loaders' seeds.
+        lasting_seed: Takes its place for a loader that can restore its position. A restart does not change it.
+        num_ranks: The learner's data ranks.
+    """
+
+    def __init__(
+        self, model: nn.Module, script_state: torch.Tensor, order_seed: int, lasting_seed: int, num_ranks: int
+    ) -> None:
+        super().__init__()
         self._model = model
-        self._splits: torch.Generator
-        self._torch_seed = self._order_seed = self._lasting_seed = self._num_ranks = 0
-        self._shifted: set[int] = set()
-
-    def start(self, script_state: torch.Tensor, order_seed: int, lasting_seed: int, num_ranks: int) -> None:
-        """Begin, just after torch was reseeded. Both seeds are the same on all ranks.
-
-        Args:
-            script_state: The state of torch's generator before that.
-            order_seed: Shifts the loaders' seeds.
-            lasting_seed: Takes its place for a loader that can restore its position. A restart does not change it.
-            num_ranks: The learner's data ranks.
-        """
         self._splits = torch.Generator().set_state(script_state)
         self._torch_seed, self._num_ranks = torch.initial_seed(), num_ranks
         self._order_seed, self._lasting_seed = order_seed, lasting_seed
-        _PATCH.add(self)
+        self._shifted: set[int] = set()
 
-    def close(self) -> None:
-        """End. Idempotent."""
-        _PATCH.remove(self)
+    def start(self) -> None:
+        _PATCH.add(self)
+        self._hooks.callback(_PATCH.remove, self)
 
     def prepare(self, loader: DataLoader[Any]) -> None:
         """Get a loader ready for a pass. An evaluation keeps the script's seeds, so that all learners measure alike."""

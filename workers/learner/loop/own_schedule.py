@@ -14,10 +14,12 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from isles.proto.errors import ConfigError, ScriptError, UsageError
+from isles.workers.learner.checks.check import Check
 from isles.workers.learner.loop.run_schedule import Run, RunSchedule
 from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
 from isles.workers.learner.optimizers.copies import nested_optimizers
 from isles.workers.learner.private_names import SCHEDULER_MARK
+from isles.workers.learner.sync.events import StepReport
 
 OWN_STEPS: Final = "own"
 """The value of `scheduler_steps` with which the script steps its schedulers itself."""
@@ -26,10 +28,11 @@ RAN_OUT_PROGRESS: Final = 0.5
 """A loop that has made all its scheduler's steps below this progress is far too short for the budget."""
 
 
-class OwnSchedule:
+class OwnSchedule(Check):
     """The arguments `scheduler` and `scheduler_steps` of `Learner`. Raises ConfigError if they are invalid."""
 
     def __init__(self, optimizers: Sequence[Optimizer], scheduler: Any, steps: object) -> None:
+        super().__init__()
         is_own = isinstance(steps, str) and steps == OWN_STEPS
         listed = scheduler if isinstance(scheduler, list | tuple) else [] if scheduler is None else [scheduler]
         self._given = [] if is_own else [_unwrap(one) for one in listed]
@@ -66,8 +69,9 @@ class OwnSchedule:
         taken, self._uncounted = self._uncounted, []
         return taken
 
-    def prepare(self) -> dict[str, str]:
+    def prepare(self, run: Run) -> dict[str, str]:
         """Note the schedulers' state before the join, and return the schedule's fingerprints. Raises UsageError."""
+        self._run = run
         if self._uncounted:
             raise ConfigError(
                 f"A loop around learner.step needs scheduler_steps. Pass {LENGTH}, or loop over learner.steps or "
@@ -78,12 +82,11 @@ class OwnSchedule:
         self._refuse_stretched_warmup()
         return self._driven[0].fingerprints(self._num_steps) if len(self._driven) == 1 else {}
 
-    def start(self, run: Run) -> None:
+    def start(self) -> None:
         """Take over the schedulers, and set the rates of the first step."""
         if self._driven:
-            self._run = run
             optimizers = list(dict.fromkeys(one.optimizer for one in self._driven))
-            self._schedule = RunSchedule(run, optimizers, self._driven, self._step_at)
+            self._schedule = RunSchedule(self._run, optimizers, self._driven, self._step_at)
             self._schedule.follow(step_min=0)
             self._rates = self._read_rates()
 
@@ -122,8 +125,8 @@ class OwnSchedule:
             self._schedule.close()
             self._schedule = None
 
-    def check(self) -> None:
-        """Raise UsageError for a scheduler that the script has created since the start. Call it at each step."""
+    def after_step(self, step: StepReport) -> None:
+        """Raise ScriptError for a scheduler that the script has created since the start."""
         if self._schedule is not None and self._rates != self._read_rates():  # by hand, or by a new scheduler
             self._num_changes += 1
             if self._num_changes.bit_count() == 1:  # ever less often, since the search is slow

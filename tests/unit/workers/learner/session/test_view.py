@@ -5,7 +5,6 @@ from unittest.mock import MagicMock
 from isles.proto.run.record import Budget
 from isles.workers.learner.session.view import View, pack_view, unpack_view
 
-
 NO_VALIDATIONS = {"comm_thread.watch.state": None}
 
 
