@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import filecmp
 import os
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
@@ -52,6 +54,13 @@ class WorkingDirectory:
                 for name, version in self.own_files().items() - before:
                     append_journal(self.parent / PROJECT_JOURNAL, name, version)
 
+    def recognise_project(self) -> None:
+        """Count files that equal the project's as its own. In a directory of 0.13.0, no journal says so."""
+        for name, version in self.own_files().items():
+            with suppress(OSError):
+                if filecmp.cmp(self.path / name, self.source / name, shallow=False):
+                    append_journal(self.parent / PROJECT_JOURNAL, name, version)
+
     def own_files(self) -> dict[str, str]:
         """Return the version of each file that a script has made or changed, and of each link among them.
 
@@ -63,6 +72,8 @@ class WorkingDirectory:
                 folders.clear()
                 continue
             for path in (Path(folder, name) for name in (*folders, *files)):
+                if path.match(".isles-*.lock"):  # with which the workers take turns to save
+                    continue
                 name = str(path.relative_to(root))
                 if (version := version_of(path)) not in ("", known.get(name)) and _stays_inside(path, root):
                     found[name] = version
@@ -108,7 +119,7 @@ class _Mirror(Tree):
 
     def __init__(self, work: WorkingDirectory) -> None:
         super().__init__(work.source.parent, str(work.parent))
-        self._linked = work.linked
+        self._work, self._linked = work, work.linked
 
     def entries(self, folder: Path) -> Iterator[list[Any]]:
         """Yield what `fill` needs of each file, and of each folder that stays whole."""
@@ -139,8 +150,14 @@ class _Mirror(Tree):
             target.symlink_to(self._linked / relative)
         return False
 
+    @cached_property
+    def _placed(self) -> dict[str, str]:
+        return read_journal(self._folder / PROJECT_JOURNAL)
+
     def _remove(self, path: Path) -> None:
-        if path.is_symlink() or path.is_file():
+        """Delete a file that has left the project, unless a script has written its own in that place."""
+        name = os.path.relpath(path, self._folder / self._work.source.name)
+        if path.is_symlink() or self._placed.get(name) == version_of(path):
             path.unlink()
 
     def _report(self) -> None:

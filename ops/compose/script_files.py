@@ -46,7 +46,9 @@ class ScriptFiles:
         """Remove the files of an earlier run, and count a script as running until it, or this block, ends."""
         with self._locked():
             if (last := RunMark.read(self.work.parent)) != run:
-                if last is not None:  # otherwise the files are those of a run of 0.13.0, which goes on
+                if last is None:  # any files are those of a run of 0.13.0, which goes on
+                    self.work.recognise_project()
+                else:
                     self._end(last)
                 atomic_write(self.work.parent / RUN_MARK, run.model_dump_json())
             if self._folder_of(run) is None:
@@ -158,10 +160,11 @@ class ScriptFiles:
 
     def _update(self, folder: Path, changed: dict[str, str]) -> None:
         for name, version in changed.items():
-            if not version:  # as when a script keeps only its last checkpoints
-                _delete(folder, name)
-            elif not _copy_file(self.work.path / name, version, folder / name, folder / ".partial"):
+            if version and not _copy_file(self.work.path / name, version, folder / name, folder / ".partial"):
                 continue
+            # A script may keep only its last checkpoints. A file that the project has replaced keeps its copy.
+            if not version and not version_of(self.work.path / name):
+                _delete(folder, name)
             append_journal(self._journal, name, version)
 
     def _end(self, run: RunMark) -> None:

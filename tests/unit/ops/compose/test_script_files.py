@@ -8,7 +8,7 @@ import stat
 import pytest
 
 from isles.ops.compose import script_files
-from isles.ops.compose.mirror import WorkingDirectory
+from isles.ops.compose.mirror import PROJECT_JOURNAL, WorkingDirectory
 from isles.ops.compose.script_files import ScriptFiles
 from isles.ops.follow.result_folder import RUN_MARK, ResultFolder, RunMark
 from isles.proto.errors import UsageError
@@ -115,3 +115,28 @@ def test_a_run_of_0_13_keeps_its_files(files):
     write(files.work.path / "model.pt", "earlier")
     assert (run(files, LOW, {}) / "model.pt").exists()
     assert texts(files.copy()) == {"model.pt": "earlier"}
+
+
+def test_the_project_in_a_working_directory_of_0_13_is_no_result(files):
+    write(files.work.update() / "out/best.pt", "trained")
+    (files.work.parent / PROJECT_JOURNAL).unlink()
+    run(files, LOW, {})
+    assert texts(files.copy()) == {"out/best.pt": "trained"}
+
+
+def test_a_result_outlasts_a_file_of_its_name_in_the_project(files):
+    written = {"out/best.pt": "trained", "model.pt": "trained"}
+    run(files, LOW, written)
+    files.copy()
+    (files.work.source / "out/best.pt").unlink()
+    write(files.work.source / "model.pt", "from a trial on the host")
+    assert (run(files, LOW, {}) / "out/best.pt").read_text() == "trained"
+    assert texts(files.copy()) == written
+    (files.work.source / "model.pt").unlink()
+    assert not (run(files, LOW, {}) / "model.pt").exists()
+    assert texts(files.copy()) == written
+
+
+def test_the_locks_of_isles_are_no_results(files):
+    run(files, LOW, {".isles-1.lock": ""})
+    assert files.copy() is None
