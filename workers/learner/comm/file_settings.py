@@ -31,6 +31,8 @@ MODULES_MAX: Final = 100
 """Further modules share one digest."""
 NUMBER: Final = re.compile(r"[-+]?\d+\.?\d*[eE][-+]?\d{1,3}")
 """PyYAML reads `3e-4` as text."""
+KEY: Final = re.compile(r"[\w.-]+")
+"""Any other key, such as a person's name, an address or a path, is data."""
 
 
 def file_settings(directory: Path, names: Sequence[str]) -> dict[str, str]:
@@ -65,6 +67,9 @@ def _read(path: Path) -> str:
 
 def _digest(name: str, text: str) -> str:
     """Leave out the lines of a config that may hold a secret, since a digest would confirm a guess of it."""
+    if name.endswith(".json"):  # which may be all on one line
+        with suppress(ValueError, RecursionError):
+            text = json.dumps(json.loads(text), indent=0)
     lines = (line for line in text.splitlines() if name.endswith(".py") or not is_secret_argument(line[:1000]))
     return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:DIGEST_LENGTH]
 
@@ -98,7 +103,8 @@ def _leaves(key: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield key, value
         return
     for name, inner in value.items() if isinstance(value, dict) else enumerate(value):
-        yield from _leaves(f"{key}.{name}", inner)
+        if KEY.fullmatch(str(name)):
+            yield from _leaves(f"{key}.{name}", inner)
 
 
 def _shown(value: Any, words: set[str]) -> str:

@@ -78,3 +78,17 @@ def test_any_project_fits_into_a_message(describe, monkeypatch):
     settings = describe(files | {f"module_{number}.py": "" for number in range(120)})
     assert {"file.tagged.yaml", "file.*.py"} <= settings.keys()
     assert pack(Report(name="", value=0.0, settings=settings))
+
+
+def test_a_secret_hides_no_other_edit_in_a_json_file_of_one_line(describe):
+    first, rotated, edited = (
+        describe({"a.json": json.dumps({"password": password, "data": data})})
+        for password, data in [("hunter", "rows/a"), ("other", "rows/a"), ("hunter", "rows/b")]
+    )
+    assert first == rotated != edited
+
+
+def test_keys_that_are_no_names_are_data(describe):
+    people = {"ann@example.com": 54, "Ann Lee": {"age": 54}, "/home/ann": 54}
+    settings = describe({"a.json": json.dumps({"people": people, "warm-up": 5, "stages": [{"lr": 1}]})})
+    assert [key for key in settings if key.startswith("config.")] == ["config.warm-up", "config.stages.0.lr"]
