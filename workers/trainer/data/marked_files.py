@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Generator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.formats.label_tables import TABLE_NAMES, tables_above
@@ -19,6 +19,9 @@ from isles.workers.trainer.data.sources import Sources
 from isles.workers.trainer.data.split_column import MarkedRows, SplitColumns
 from isles.workers.trainer.data.storage.cache import cached, fingerprint
 from isles.workers.trainer.data.tables import AnyColumns
+
+SEARCHED_BYTES_MAX: Final = 1 << 26
+"""Up to this size, a source is searched to its end for a column that its first rows lack. A larger one takes long."""
 
 
 def split_columns(settings: DataSettings, *, has_labels: bool = False) -> SplitColumns:
@@ -66,12 +69,13 @@ def _scan(
     def build(_: Path) -> dict[str, Any]:
         layouts = AnyColumns(settings) if has_labels else Layouts(settings)
         found: dict[str, dict[int, set[str]]] = defaultdict(dict)
+        is_large = sum(path.stat().st_size for path in tables) > SEARCHED_BYTES_MAX
         for number, path in enumerate(tables):
             counts, num_rows = Counter[tuple[str, str]](), 0
             with closing(_records(path, layouts)) as records:
                 for record in records:
                     counts.update(columns.add(record).items())
-                    if (num_rows := num_rows + 1) >= PROBED_RECORDS and not columns.candidates:
+                    if (num_rows := num_rows + 1) >= PROBED_RECORDS and is_large and not columns.candidates:
                         break
             for column, split in counts:
                 is_full = sum(count for (other, _), count in counts.items() if other == column) == num_rows

@@ -25,6 +25,9 @@ NO_COLUMN: Final = "none"
 VALUES_MAX: Final = 20
 """A column with more different values holds something else."""
 VALUE_CHARS_MAX: Final = 40
+STRAY_SHARE_MAX: Final = 0.05
+STRAY_ROWS_MAX: Final = 10
+"""Any column of splits may have a few other values, such as typos. The search drops one that exceeds both limits."""
 HELD_OUT: Final = frozenset({"validation", "test"})
 FLAG_COLUMN: Final = re.compile(r"is[\W_]?(train|training|test|holdout|val|validation)")
 """`is_valid` and `is_dev` more often mean something else."""
@@ -92,6 +95,7 @@ class SplitColumns:
         self._values: dict[str, set[str]] = defaultdict(set)
         self._names: set[str] = set()
         self._counts: Counter[str] = Counter()
+        self._strays: Counter[str] = Counter()
         self._num_rows = 0
 
     @property
@@ -110,7 +114,8 @@ class SplitColumns:
                 self._counts[name] += 1
                 self._values[name].add(value[: VALUE_CHARS_MAX + 1])
                 splits[name] = _mark(name, value) or "train"
-                if not self._given and not self._is_plausible(name, value):
+                self._strays[name] += self._is_stray(name, value)
+                if not self._given and not self._is_plausible(name):
                     self._ruled_out.add(name)
                     del self._values[name], splits[name]
             elif self._given or _is_named(name):
@@ -159,14 +164,19 @@ class SplitColumns:
             inner = (f"{key}.{column_key(part)}" for part in value) if isinstance(value, dict) else ()
             yield from (one for one in (key, *filter(_is_named, inner)) if one not in self._ruled_out)
 
-    def _is_plausible(self, name: str, value: str) -> bool:
-        """A column needs a name such as `split` to have other values beside the marks."""
-        is_mark = _mark(name, value) if FLAG_COLUMN.fullmatch(name) else _is_short(value) and whole_split(value)
-        return len(self._values[name]) <= VALUES_MAX and (_is_named(name) or bool(is_mark))
+    def _is_stray(self, name: str, value: str) -> bool:
+        """A column needs a name such as `split` to have many other values beside the marks."""
+        if self._given or _is_named(name):
+            return False
+        return not (_mark(name, value) if FLAG_COLUMN.fullmatch(name) else _is_short(value) and whole_split(value))
+
+    def _is_plausible(self, name: str) -> bool:
+        has_few_strays = self._strays[name] <= max(STRAY_ROWS_MAX, STRAY_SHARE_MAX * self._counts[name])
+        return len(self._values[name]) <= VALUES_MAX and has_few_strays
 
     def _splits(self, name: str) -> set[str]:
         """Return the marks in a column, with "other" for other values and "blank" for rows without one."""
-        splits = {_mark(name, value) or "other" for value in self._values[name]}
+        splits = {(not self._is_stray(name, value) and _mark(name, value)) or "other" for value in self._values[name]}
         return splits | ({"blank"} if self._counts[name] < self._num_rows else set())
 
     def _divides(self, name: str, splits: set[str], *, is_open: bool) -> bool:
@@ -177,19 +187,22 @@ class SplitColumns:
             is_marked = "train" in splits or splits >= HELD_OUT or ("other" not in splits and splits != {"blank"})
             return is_marked and (is_open or (len(splits) > 1 and bool(splits & HELD_OUT)))
         is_spare = len(self._names - HARMLESS - {"", name}) >= self._num_needed
-        return is_spare and "train" in splits and (is_open or bool(splits & HELD_OUT))
+        has_few_strays = self._strays[name] <= STRAY_SHARE_MAX * self._counts[name]
+        return is_spare and has_few_strays and "train" in splits and (is_open or bool(splits & HELD_OUT))
 
 
-def may_mark_splits(column: str, settings: DataSettings) -> bool:
-    """Return whether a column's name suggests that it marks splits, or holds a field that does."""
-    given = column_key(settings.split_column)
-    is_given = bool(given) and column_key(column) in (given, given.partition(".")[0])
-    return is_given or (settings.data_rules.reads_split_columns and _is_named(column_key(column)))
+def may_mark_splits(column: str, settings: DataSettings, values: Iterable[str] = ()) -> bool:
+    """Return whether a column's name or some of its `values` suggest that it marks splits, or has a field that does."""
+    given, key = column_key(settings.split_column), column_key(column)
+    is_given = bool(given) and key in (given, given.partition(".")[0])
+    is_likely = _is_named(key) or FLAG_COLUMN.fullmatch(key) or any(map(whole_split, filter(_is_short, values)))
+    return is_given or (settings.data_rules.reads_split_columns and bool(is_likely))
 
 
 @lru_cache(1024)
 def _is_named(column: str) -> bool:
-    return re.search(r"(?<![a-z])(data|dataset|traintest)?splits?(name|type)?(?![a-z])", column) is not None
+    pattern = r"(?<![a-z])(data|dataset|traintest)?splits?(name|type)?(?![a-z])|^partition$"
+    return re.search(pattern, column) is not None
 
 
 def _is_short(value: str) -> bool:

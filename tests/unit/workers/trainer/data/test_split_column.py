@@ -151,3 +151,21 @@ def test_a_table_of_images_marks_their_splits(write, source):
     shades = [sorted(image.getpixel((0, 0))[0] for image, _ in part) for part in (data.train, data.validation)]
     assert shades == [TRAIN, VALIDATION]
     assert [warning[:14] for warning in data.warnings] == ["Skipped 4 rows"]
+
+
+@pytest.mark.parametrize("streaming", [False, True])
+@pytest.mark.parametrize(("column", "others"), [("set", ["trian"]), ("partition", ["extra"] * 20)])
+def test_other_values_beside_the_marks_let_no_test_row_through(write, load, column, others, streaming):
+    data = load(write("a.jsonl", rows(column, others + ["train"] * 20 + ["test"] * 10)), streaming=streaming)
+    assert used(data) == list(range(len(others) + 20))
+
+
+def test_only_the_last_rows_have_the_column(write, load):
+    marked = [row(number, split="test") for number in range(150, 160)]
+    assert used(load(write("a.jsonl", [*map(row, range(150)), *marked]))) == list(range(150))
+
+
+@pytest.mark.parametrize(("column", "train", "test"), [("set", "train", "test"), ("is_test", False, True)])
+def test_a_stream_fetches_the_marks_of_short_rows(load, column, train, test):
+    pq.write_table(pa.Table.from_pylist(rows(column, [train] * 20 + [test] * 10)), "a.parquet")
+    assert used(load("a.parquet", streaming=True)) == TRAIN
