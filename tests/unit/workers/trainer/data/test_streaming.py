@@ -542,7 +542,7 @@ def test_a_hub_listing_of_100_000_files(stream, write, server, monkeypatch, tmp_
     server.use_as_hub(monkeypatch, tmp_path / "hf")
     data = stream(DATASET)
     assert (data.counts["num_files"], data.mixture.sources[0].num_shards) == (count, -(-count // 64))
-    assert len(server.sent) <= 8 * 64
+    assert len(server.sent) <= 2 * 8 * 64  # the validation sample, and the full one on which skipped rows are judged
 
 
 @pytest.mark.parametrize("name", [DATASET, "served/data"])
