@@ -18,6 +18,8 @@ from isles.workers.learner.identity import LOCK_NAME
 
 ENTRIES_MAX: Final = 1000
 """A larger folder is data. One link stands for it, so that a start does not go through its files."""
+SAVE_LOCKS: Final = ".isles-*.lock"
+"""The files with which the workers take turns to save. They are not the script's own."""
 PROJECT_JOURNAL: Final = "project.jsonl"
 """The version of each of the project's files as it was placed in the directory."""
 
@@ -73,6 +75,8 @@ class WorkingDirectory:
                 continue
             for path in (Path(folder, name) for name in (*folders, *files)):
                 if path.match(".isles-*.lock"):  # with which the workers take turns to save
+                    continue
+                if path.match(SAVE_LOCKS):
                     continue
                 name = str(path.relative_to(root))
                 if (version := version_of(path)) not in ("", known.get(name)) and _stays_inside(path, root):

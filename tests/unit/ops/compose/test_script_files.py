@@ -47,6 +47,7 @@ def texts(folder):
 def test_only_what_the_script_wrote_arrives_and_others_can_read_it(files):
     written = {"out/best.pt": "trained", "logs/a/loss.csv": "1"}
     work = run(files, LOW, {**written, "saved/us-0/worker.lock": "", "saved/us-0/identity.json": "secret"})
+    (work / ".isles-1.lock").touch()
     (work / "out/best.pt").chmod(0o600)
     (work / "last.pt").symlink_to(work / "out/best.pt")
     (work / "elsewhere").symlink_to("/usr")
