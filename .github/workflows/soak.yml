@@ -26,6 +26,7 @@ jobs:
             tests: >-
               tests/integration
               --ignore=tests/integration/test_installation_commands.py --ignore=tests/integration/test_quality.py
+              --ignore=tests/integration/deploy/test_real_engine.py
           - name: architectures
             tests: tests/unit
           - name: emulated GPUs
@@ -55,3 +56,16 @@ jobs:
           make setup PYTHON=/usr/bin/python3
       - name: Test
         run: PATH="$PATH:$PWD/.tools/bin:$PWD/.soak-tools/bin" .venv/bin/pytest -m soak --timeout 3600 ${{ matrix.tests }}
+  engine: # outside a container, since it mounts its folders into the runner's Docker engine
+    name: a project under Compose
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    env:
+      OMP_NUM_THREADS: 1
+      TORCH_SOURCE: https://download.pytorch.org/whl/cpu
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: make setup PYTHON=/usr/bin/python3
+      - run: .venv/bin/pytest -m soak tests/integration/deploy/test_real_engine.py
