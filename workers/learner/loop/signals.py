@@ -97,10 +97,11 @@ class _Process:
         return bool(signal.getsignal(number) == self.handle)
 
     def register(self, loop: DeferredSignals) -> None:
-        """Add a loop, and drop those of frameworks that have ended on this thread without a `restore`."""
+        """Add a loop, and drop those of frameworks that have ended without a `restore`."""
         thread, callers = threading.current_thread(), _callers(inspect.currentframe())
         for one, its_thread in list(self.loops.items()):
-            if one.entry and its_thread is thread and (one.entry not in callers or one.entry == loop.entry):
+            has_ended_here = its_thread is thread and (one.entry not in callers or one.entry == loop.entry)
+            if one.entry and (has_ended_here or not its_thread.is_alive()):
                 del self.loops[one]
         if not any(one.received for one in list(self.loops)):
             self.has_exited = False
