@@ -32,7 +32,7 @@ ADAPTIVE: Final = tuple(
 """Modules whose step does so with `decoupled_weight_decay`, as AdamW's. Otherwise the decay is a term of the loss."""
 EXACT_DTYPES: Final = ("float32", "float64")
 """In other types, rounding takes the decay from large weights and from those with small updates, but not from all."""
-ROUNDED_MARGIN: Final = 1.3
+ROUNDED_MARGIN: Final = 1.5
 """Their decay is thinned by this further factor, since a loss suffers more from too much of it: rounding holds large
 weights such as a norm's, which would make up for it. Chosen on `benchmarks/quality/weight_decay.py`.
 """

@@ -183,7 +183,7 @@ def test_16_bit_weights_decay_in_fewer_steps_which_round_as_on_one_machine(dtype
     """A quarter of this decay would be rounded away in bfloat16."""
     run, alone = (Watched(partial(optim.AdamW, fused=True), dtype=dtype, decay=2.5) for _ in range(2))
     alone.train(5)
-    assert run.train_in_run(24) == [0, 0, 0]
+    assert run.train_in_run(28) == [0, 0, 0]
     assert run.applied() == alone.applied() > [0, 0, 0]
 
 
