@@ -71,6 +71,12 @@ class SaveTurns:
         self._has_tried = True
         with suppress(OSError):  # the timeout, or a file system without locks
             self._hooks.enter_context(self._lock.acquire(timeout=WAIT_SECONDS))
+            self._hooks.callback(self._remove_file)
+
+    def _remove_file(self) -> None:
+        """Leave nothing in the script's folder. It runs in the turn, and a waiting worker then makes a new file."""
+        with suppress(OSError):
+            Path(self._lock.lock_file).unlink()
 
 
 @cache

@@ -56,6 +56,7 @@ def test_a_turn_lasts_from_the_first_save_to_its_end(tmp_path, monkeypatch, save
     with pytest.raises(Timeout):
         of_another.acquire()
     turns.end()
+    assert not list(tmp_path.glob("*.lock"))
     with of_another:
         save(model)
     assert torch.save is original
