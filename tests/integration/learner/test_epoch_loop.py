@@ -113,6 +113,13 @@ def test_batches_that_cannot_be_divided_stay_the_loaders_own(loop_cluster, optio
     assert {row for _, own in epochs for batch in own for row in batch} == set(range(10))
 
 
+def test_a_small_site_with_a_short_batch_keeps_the_shared_counter_at_the_runs_work(loop_cluster):
+    script = Script(loop_cluster, private_data=True)
+    script.learner.share(loader(10, 8))
+    numbers = script.learner.epochs(20).numbers
+    assert [numbers.take(1) for _ in range(3)] == [0, 5, 10]
+
+
 def test_a_look_at_a_batch_and_an_evaluation_take_no_rows(loop_cluster):
     script, trained = Script(loop_cluster), []
     shared = script.learner.share(loader(40))
@@ -140,6 +147,21 @@ def test_an_epoch_that_is_cut_short_is_refused(loop_cluster):
 
     with pytest.raises(ScriptError, match="Epoch 0 ended before the end of the shared loader"):
         run()
+
+
+def test_a_break_at_a_step_of_the_last_epoch_also_ends_a_worker_that_is_behind(loop_cluster):
+    script = Script(loop_cluster)
+    learner, shared = script.learner, script.learner.share(loader(80))
+    epochs = learner.epochs(3)
+    epochs.numbers.take(1)  # as if another worker had these numbers, but not yet their rows
+    epochs.numbers.take(1)
+    with pytest.warns(UserWarning, match="not the final one"):  # noqa: PT031
+        for epoch in epochs:  # noqa: B007
+            for [rows] in shared:
+                script.train(rows)
+                if learner.step_number >= 21:
+                    break
+    assert epoch == 1
 
 
 SCHEDULES = {
@@ -181,6 +203,24 @@ def test_a_schedulers_unit_follows_from_its_calls_also_for_a_late_worker(loop_cl
     assert late.rates[1:-1] == pytest.approx(alone.rates[11:-1])
 
 
+def test_epochs_that_count_from_one_begin_at_step_zero(loop_cluster):
+    def run(script, data, epochs):
+        for epoch in epochs:
+            for index, [rows] in enumerate(data):
+                script.scheduler.step(epoch - 1 + index / len(data))
+                yield
+                script.train(rows)
+
+    make = SCHEDULES["fractional epochs"][0]
+    alone, script = Script(scheduler=make), Script(loop_cluster, scheduler=make)
+    learner = script.learner
+    list(run(alone, loader(40), range(1, 3)))
+    numbers = [learner.step_number for _ in run(script, learner.share(loader(40)), learner.epochs(1, 3))]
+    assert numbers == [*range(9), 8], "the last batch repeats a number, so that no script ends its loop itself"
+    assert learner.step_number == 10
+    assert script.rates[:-1] == pytest.approx(alone.rates[:-1])
+
+
 def test_a_prepared_loader_keeps_accelerates_accumulation(loop_cluster):
     from accelerate import Accelerator
     from accelerate.state import AcceleratorState, GradientState
@@ -202,3 +242,24 @@ def test_a_prepared_loader_keeps_accelerates_accumulation(loop_cluster):
     assert syncs == 2 * [False, True, False, True, True]
     assert sorted(trained) == sorted(2 * list(range(40)))
     assert script.learner.num_steps == 6
+
+
+def test_accelerates_steps_at_the_ends_of_epochs_do_not_speed_up_the_step_number(loop_cluster):
+    from accelerate import Accelerator
+    from accelerate.state import AcceleratorState, GradientState
+
+    script, accelerator = Script(loop_cluster), Accelerator(cpu=True, gradient_accumulation_steps=4)
+    try:
+        shared, numbers = script.learner.share(accelerator.prepare(loader(40))), []
+        for _ in script.learner.epochs(3):
+            for [rows] in shared:
+                with accelerator.accumulate():
+                    script.backward(rows)
+                    if accelerator.sync_gradients:
+                        script.update()
+                        numbers.append(script.learner.step_number)
+    finally:
+        AcceleratorState._reset_state(reset_partial_state=True)
+        GradientState._reset_state()
+    assert numbers == [1, 2, 3, 4, 5, 5]
+    assert script.learner.step_number == 6

@@ -30,6 +30,8 @@ class Place:
     """Epochs of the run that this process has not been through. Negative if a raised budget has repeated some."""
     unit: object = None
     """Changes whenever the numbers may go back for good."""
+    epoch_from_one: int | None = None
+    """The script's epoch, if it counts them from 1."""
 
 
 class CalledScheduler:
@@ -48,12 +50,18 @@ class CalledScheduler:
         self._step_calls = self._epoch_calls = self._calls_per_step = 0
         self._has_argument = self._is_fractional = False
         """Whether the script passes a position to `step`, and whether that is a fractional epoch."""
+        self._epoch_shift = 0
+        """1 if that is `epoch - 1 + i / len(loader)`."""
         self._unit: object = None
 
     @property
     def is_behind(self) -> bool:
         """Whether the rate may still be that of the script's start, although the run is further."""
         return not self._recent and self._place.step > self._place.first_step
+
+    @property
+    def _fractional_epoch(self) -> float:
+        return (self._place.epoch or 0.0) - self._epoch_shift
 
     def attach(self) -> None:
         self._driven.attach(self._on_call)
@@ -66,7 +74,7 @@ class CalledScheduler:
         restore_rates(self.optimizer)
         self._place, self._is_in_pass = place, True
         if self._is_fractional:
-            self._driven.step_to(place.epoch)
+            self._driven.step_to(self._fractional_epoch)
         elif not (self._has_argument or self.is_behind):
             self._advance()
 
@@ -90,7 +98,9 @@ class CalledScheduler:
         if epoch is not None:  # in `epoch + i / len(loader)`, `i` counts only this worker's batches
             self._has_argument = True
             self._is_fractional = self._is_in_pass and place.epoch is not None and isinstance(epoch, float)
-            self._driven.step_to(place.epoch if self._is_fractional else epoch)
+            if self._is_fractional:
+                self._epoch_shift = int(place.epoch_from_one is not None and epoch < place.epoch_from_one)
+            self._driven.step_to(self._fractional_epoch if self._is_fractional else epoch)
             return
         if self._is_in_pass:
             self._step_calls += 1

@@ -33,13 +33,14 @@ class EpochLoop(RunLoop):
         self._loader, self._num_batches, examples = loader, len(loader.original), loader.epoch_examples(num_ranks)
         describe_site(learner, loader)
         super().__init__(learner, Length("epochs", numbers, examples), {})
-        stride = loader.batch_size * num_ranks
+        stride = max(1, round(examples / self._num_batches))  # not the batch size: all sites need one scale
         self._scale = stride * self._num_batches / examples
-        self._pass_credit = min(stride, examples / self._num_batches)
+        self._pass_credit = min(loader.batch_size * num_ranks, examples / self._num_batches)
         self._sweep, self._epoch, self._num_epochs_run = -1, numbers.start, 0
         self._taken, self._credit = math.floor(learner._work_done * self._scale), self._pass_credit  # noqa: SLF001
         """The number of the present pass, and the examples that count towards the next. A short batch gives few."""
         self._has_batches = self._is_pass_open = self._is_making_up = False
+        self.stated_accumulation = loader.accumulation
         self.count_in(stride, self._scale)
         try:
             is_divided = learner._has_shared_data and loader.is_divisible and not learner.is_finished  # noqa: SLF001
@@ -82,7 +83,9 @@ class EpochLoop(RunLoop):
     def _leave_epoch_early(self) -> None:
         """Take a `break` out of the last epoch's batches for the end of this worker, and refuse any other."""
         self._end_open_pass()
-        if not self._is_last_sweep or not self.passes.has_ever_stepped:
+        # A script's `max_steps` may lie just after the last epoch's start, where some workers' numbers are already.
+        is_last = self._is_last_sweep or self._step_at(self._position) >= self._step_at(self.length.numbers[-1])
+        if not (is_last and self.passes.has_ever_stepped):
             raise ScriptError(
                 f"Epoch {self._epoch} ended before the end of the shared loader, so its other rows would be left out. "
                 "Iterate over what learner.share has returned, without `break`, or use learner.steps."
@@ -177,10 +180,15 @@ class EpochLoop(RunLoop):
 
     @property
     def step_number(self) -> int:
-        total = self.length.numbers.stop * self._steps_per_epoch
+        total = (self.length.numbers.stop - self._origin) * self._steps_per_epoch
         if self.holds_final:
             return total
-        return min(total - 1, self._step_at(self._position) + self.passes.has_stepped)
+        return min(total - 1, self._step_at(self._position - self._origin) + self.passes.has_stepped)
+
+    @property
+    def _origin(self) -> int:
+        """The number of the script's first epoch. A run that begins later than 1 resumes the script's checkpoint."""
+        return int(self.length.numbers.start == 1)
 
     @property
     def _steps_per_epoch(self) -> int:
@@ -192,7 +200,8 @@ class EpochLoop(RunLoop):
         return self.length.numbers.start + self.length.position(self.learner.record, self._taken / self._scale)
 
     def _step_at(self, epochs: float) -> int:
-        return math.floor(epochs * self._steps_per_epoch + ROUNDING)
+        epoch, batch = divmod(math.floor(epochs * self._num_batches + ROUNDING), self._num_batches)
+        return epoch * self._steps_per_epoch + batch // self.passes.accumulation
 
     def _move_schedulers(self) -> None:
         if not self.has_schedulers:
@@ -201,4 +210,5 @@ class EpochLoop(RunLoop):
         first = self.own_numbers.start
         position = self.length.numbers.stop - 1 / self._num_batches if self.is_over else self._position
         missed = self._epoch - first - self._num_epochs_run
-        self.begin_pass(Place(self._step_at(position), self._step_at(first), position, missed, self.unit))
+        from_one = self._epoch if self._origin else None
+        self.begin_pass(Place(self._step_at(position), self._step_at(first), position, missed, self.unit, from_one))

@@ -32,7 +32,7 @@ class StepNumbers:
     Args:
         learner: A started learner.
         stride: The numbers that one pass takes.
-        scale: Numbers for each unit of the budget. Above 1 if an epoch's last batch is short.
+        scale: Numbers for each unit of the budget. It is near 1, and makes up for the rounding of `stride`.
         rate_share: Returns the field of `AskSteps`.
         on_peer_rate: Called with this worker's `rate_share` at a request, and the other worker's in the answer.
     """
