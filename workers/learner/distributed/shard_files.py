@@ -55,9 +55,9 @@ def shard_entries(
         if name in owned:
             entries.append(("local", 0, name, "", _pack_part(values, values, name)))
     of_others = {name for name in tensors.names if name not in owned}
-    for name, values in tensors.averages.items():
+    for name, average in tensors.averages.items():
         if name.partition(":")[2] not in of_others:
-            entries.append(("local", 0, name, "", _pack_part(values, values, name)))
+            entries.append(("local", 0, name, "", _pack_part(average, average, name)))
     for number, optimizer in enumerate(optimizers):
         saved, parameters = optimizer.state_dict(), _parameters(optimizer)
         states = dict(saved["state"])
