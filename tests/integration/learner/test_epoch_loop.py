@@ -263,3 +263,32 @@ def test_accelerates_steps_at_the_ends_of_epochs_do_not_speed_up_the_step_number
         GradientState._reset_state()
     assert numbers == [1, 2, 3, 4, 5, 5]
     assert script.learner.step_number == 6
+
+
+def test_a_scheduler_that_only_some_epochs_step_is_refused(loop_cluster):
+    script = Script(loop_cluster, scheduler=lambda one: lr.StepLR(one, 1))
+    shared = script.learner.share(loader(16))
+
+    def run():
+        for epoch in script.learner.epochs(6):
+            for [rows] in shared:
+                script.train(rows)
+            if epoch % 2 == 0:
+                script.scheduler.step()
+
+    with pytest.raises(ScriptError, match=r"did not step StepLR in this epoch.*scheduler_steps"):
+        run()
+    assert len(script.rates) == 4
+
+
+def test_a_step_for_leftover_gradients_does_not_move_the_final_weights(loop_cluster):
+    script = Script(loop_cluster)
+    shared = script.learner.share(loader(24))
+    for _ in script.learner.epochs(2):
+        for number, [rows] in enumerate(shared, 1):
+            script.backward(rows)
+            if number % 2 == 0:
+                script.update()
+        final = script.state()
+        script.update()
+    assert are_equal(final, script.state())

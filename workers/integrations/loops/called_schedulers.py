@@ -44,7 +44,7 @@ class CalledScheduler:
         self._total_steps: int | None = getattr(scheduler, "total_steps", None)  # beyond which OneCycleLR fails
         self._restored = self._driven.position
         self._place = Place(0, 0)
-        self._is_in_pass = False
+        self._is_in_pass = self._was_called = False
         self._recent: deque[int] = deque(maxlen=RECENT_STEPS)
         """The calls in each of the last optimizer steps."""
         self._step_calls = self._epoch_calls = self._calls_per_step = 0
@@ -92,8 +92,18 @@ class CalledScheduler:
                 f"scheduler_steps=N to Learner, where N is {LENGTH}. Join consecutive schedulers in a SequentialLR."
             )
 
+    def end_epoch(self) -> None:
+        """Record the end of an epoch's code. Raise ScriptError if the script has not stepped the scheduler in it."""
+        was_called, self._was_called = self._was_called, False
+        if self._recent and not (was_called or self._calls_per_step or self._has_argument):
+            raise ScriptError(
+                f"The script did not step {self._name} in this epoch, so a worker that misses epochs cannot tell its "
+                f"position. Pass scheduler_steps=N to Learner, where N is {LENGTH}. Join consecutive schedulers in a "
+                "SequentialLR."
+            )
+
     def _on_call(self, epoch: Any = None) -> None:
-        place = self._place
+        place, self._was_called = self._place, True
         restore_rates(self.optimizer)
         if epoch is not None:  # in `epoch + i / len(loader)`, `i` counts only this worker's batches
             self._has_argument = True

@@ -70,6 +70,8 @@ class EpochLoop(RunLoop):
                 if self._has_batches:
                     self._leave_epoch_early()
                     return
+                if not self.is_over:
+                    self.end_epoch()
                 has_ended = self.is_over and self._epoch == last
             if self.holds_final and not has_ended:
                 self._epoch = last
@@ -155,6 +157,8 @@ class EpochLoop(RunLoop):
                 if self.learner.budget_reached or self.learner.stop_requested or self._sweep < self._sweep_min:
                     break
             self._has_batches = self._await_batch(may_go_on=False)
+        if self.holds_final:
+            self.keep_final_weights()
         self.end_batches()
 
     def _begin(self) -> None:

@@ -11,7 +11,7 @@ import atexit
 import os
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
@@ -19,7 +19,7 @@ from isles.proto.errors import ScriptError, UnreachableError, UsageError
 from isles.proto.run.record import Scalar
 from isles.workers.integrations.loops.abandonment import is_unwinding
 from isles.workers.integrations.loops.called_schedulers import CalledScheduler, Place
-from isles.workers.integrations.loops.last_pass import unchanged
+from isles.workers.integrations.loops.last_pass import unchanged, undone_steps
 from isles.workers.integrations.loops.length import Length
 from isles.workers.integrations.loops.passes import Passes
 from isles.workers.integrations.loops.rate_watch import RateWatch
@@ -71,6 +71,7 @@ class RunLoop:
         self._turns: SaveTurns | None = None
         self._stall, self._pid = PeerStallWatch(learner), os.getpid()
         self.passes, self.stated_accumulation = Passes(()), 0
+        self._guards = ExitStack()
         given, new_run = None if options.new_run is None else options.new_run.budget, learner._new_run()
         assert new_run is not None
         new_run = replace(new_run, task_settings={**new_run.task_settings, **settings})
@@ -208,6 +209,11 @@ class RunLoop:
         if self._turns is not None:
             self._turns.begin()
 
+    def end_epoch(self) -> None:
+        """End the code of an epoch, after which others follow."""
+        for scheduler in self._schedulers:
+            scheduler.end_epoch()
+
     def end_turn(self) -> None:
         """Let the other workers save. After the run's end, the turn lasts until the learner closes."""
         if self._turns is not None and not self.is_over:
@@ -253,6 +259,10 @@ class RunLoop:
         self.is_in_last_pass = True
         return unchanged(self.learner._options.model, self.learner._options.optimizers)
 
+    def keep_final_weights(self) -> None:
+        """Undo optimizer steps until the loop ends, such as one for an epoch's leftover gradients."""
+        self._guards.enter_context(undone_steps(self.learner._options.optimizers))
+
     def _break(self) -> None:
         try:
             self._end_open_pass()
@@ -273,6 +283,7 @@ class RunLoop:
     def end_loop(self) -> None:
         """Give the schedulers and the optimizers back to the script."""
         self.is_in_last_pass = False
+        self._guards.close()
         self.passes.close()
         for scheduler in self._schedulers:
             restore_rates(scheduler.optimizer)
