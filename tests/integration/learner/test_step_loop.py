@@ -243,7 +243,8 @@ def test_a_scheduler_needs_no_length_also_for_a_late_worker(loop_cluster, name, 
         assert run(first, first.learner.steps(total), 10) == pytest.approx(alone[:10])
     first.learner.close()
     rates = run(late, late.learner.steps(total))
-    assert rates[0] <= 0.01 * max(alone), "the first step shows the scheduler's unit"
+    assert rates[0] in [pytest.approx(rate) for rate in (alone[0], *alone[4:12])], "a recent rate, unless its own is 0"
+    assert rates[0] != alone[0] or not alone[0]
     assert rates[1:] == pytest.approx(alone[11:])
 
 

@@ -52,7 +52,7 @@ class RateWatch:
 
     def end_step(self, number: int, *, may_follow_progress: bool) -> None:
         """Record an optimizer step. Raise ScriptError if the rate falls with this worker's own count of them."""
-        if (share := self._read()) is None:
+        if (share := rate_share(self._optimizer)) is None:
             return
         self._steps.append((number, share))
         self._peak = max(self._peak, share)
@@ -77,14 +77,14 @@ class RateWatch:
     def compare(self, own: float | None, peer: float, progress: float) -> None:
         """Take over another worker's rate after joining. Later, raise ScriptError if the two stay apart."""
         is_first = own is None
-        if (own := self._read() if own is None else own) is None:
+        if (own := rate_share(self._optimizer) if own is None else own) is None:
             return
         low, high = sorted((own, peer))
         self._peak = max(self._peak, peer)
         is_apart = high > APART_RATIO * low and high - low > APART_PEAK_SHARE * self._peak
         if self._joining_readings:
             self._joining_readings -= 1
-            if (is_apart or is_first) and peer and (present := self._read()):
+            if (is_apart or is_first) and peer and (present := rate_share(self._optimizer)):
                 for group in self._optimizer.param_groups:
                     group["lr"] *= peer / present
             return
@@ -98,8 +98,10 @@ class RateWatch:
                 f"rate from the number, as in `if step >= 500: lr = 0.001`, or use a scheduler. {REMEDY}"
             )
 
-    def _read(self) -> float | None:
-        rate = self._optimizer.param_groups[0].get("lr")
-        if isinstance(rate, Real) and isinstance(self._base, Real) and self._base:  # reading a tensor waits for a GPU
-            return share if 0 <= (share := float(rate) / float(self._base)) < float("inf") else None
-        return None
+
+def rate_share(optimizer: Optimizer) -> float | None:
+    """Return the first rate, divided by the optimizer's default. None for a tensor, which may be on a GPU."""
+    rate, base = optimizer.param_groups[0].get("lr"), getattr(optimizer, "defaults", {}).get("lr")
+    if isinstance(rate, Real) and isinstance(base, Real) and base:
+        return share if 0 <= (share := float(rate) / float(base)) < float("inf") else None
+    return None

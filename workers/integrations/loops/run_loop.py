@@ -22,7 +22,7 @@ from isles.workers.integrations.loops.called_schedulers import CalledScheduler, 
 from isles.workers.integrations.loops.last_pass import unchanged, undone_steps
 from isles.workers.integrations.loops.length import Length
 from isles.workers.integrations.loops.passes import Passes
-from isles.workers.integrations.loops.rate_watch import RateWatch
+from isles.workers.integrations.loops.rate_watch import RateWatch, rate_share
 from isles.workers.integrations.loops.save_turns import SaveTurns
 from isles.workers.integrations.loops.script_loader import ScriptLoader
 from isles.workers.integrations.loops.step_numbers import StepNumbers
@@ -72,6 +72,7 @@ class RunLoop:
         self._stall, self._pid = PeerStallWatch(learner), os.getpid()
         self.passes, self.stated_accumulation = Passes(()), 0
         self._guards = ExitStack()
+        self._peer_share: float | None = None
         given, new_run = None if options.new_run is None else options.new_run.budget, learner._new_run()
         assert new_run is not None
         new_run = replace(new_run, task_settings={**new_run.task_settings, **settings})
@@ -154,9 +155,10 @@ class RunLoop:
         if learner.record.budget_cuts and not learner._schedule.is_driving and not self.is_over:
             self._cooldown = self._cooldown or RunSchedule(learner, learner._options.optimizers, (), int)
             self._cooldown.follow(step_min=0)
-        for scheduler in self._schedulers:
-            if scheduler.is_behind:  # the first step shows its unit
-                cool_rates(scheduler.optimizer, 0.0)
+        if behind := [one.optimizer for one in self._schedulers if one.is_behind]:  # the first step shows their unit
+            own, done = rate_share(self._schedulers[0].optimizer), learner._work_done / learner.record.budget.amount
+            for optimizer in behind:
+                cool_rates(optimizer, self._peer_share / own if own and self._peer_share is not None else 1 - done)
 
     @property
     def has_schedulers(self) -> bool:
@@ -220,9 +222,12 @@ class RunLoop:
             self._turns.end()
 
     def _rate_share(self) -> float | None:
+        if self._schedulers:
+            return rate_share(self._schedulers[0].optimizer) if self.passes.has_ever_stepped else None
         return None if self._rates is None or self._cooldown is not None else self._rates.share
 
     def _compare_rates(self, own: float | None, peer: float) -> None:
+        self._peer_share = peer
         if self._rates is not None and self._cooldown is None:
             self._rates.compare(own, peer, self.learner._work_done / self.learner.record.budget.amount)
 
