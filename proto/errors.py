@@ -82,7 +82,7 @@ class SameBatchesError(UsageError):
 
 
 class ScriptError(UsageError):
-    """A script does something that would spoil the run's result. It fails the run, even after the budget."""
+    """A script does something that would make the run's result wrong. It fails the run, even after the budget."""
 
 
 class SplitError(UsageError):

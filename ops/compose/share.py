@@ -36,7 +36,7 @@ class Script(BaseModel):
     command: list[str] = []
     requirements: str = ""
     variables: dict[str, str] = Field(default={}, repr=False)
-    """Those of `--forward-env`, with their values from `.env`."""
+    """The variables of `--forward-env`, with their values from `.env`."""
     digests: dict[str, str] = {}
     """Digests of the command, and of the files that it names, at the last `docker compose up`."""
 

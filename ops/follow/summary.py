@@ -69,7 +69,7 @@ class Summary(BaseModel):
     task: str = "gpt"
     progress: float = 0.0
     token_unit: TokenUnit = "tokens"
-    """What the counts of tokens stand for."""
+    """The unit of the counts of tokens."""
     tokens_produced: int = 0
     tokens_merged: int = 0
     examples_missed: int = 0

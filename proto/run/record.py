@@ -510,7 +510,7 @@ Fingerprints = Annotated[dict[_FingerprintText, _FingerprintText], Field(max_len
 
 
 TokenUnit = Literal["tokens", "examples", "steps"]
-"""What a run's counts of tokens stand for. It only chooses the word that people read."""
+"""The unit of a run's counts of tokens. It only chooses the word that people read."""
 
 
 class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
@@ -562,7 +562,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     frozen_sketches: Annotated[str, StringConstraints(max_length=MANIFEST_CHARACTERS_MAX)] = ""
     """Identifies the frozen tensors in any floating-point type. Without it, they must be bit-equal."""
     token_unit: TokenUnit = "tokens"
-    """What the budget and all other counts of tokens stand for: `tokens`, `examples` or `steps`."""
+    """The unit of the budget and of all other counts of tokens: `tokens`, `examples` or `steps`."""
     has_strict_checks: bool = False
     """Whether the refusals that release 0.14 added apply. An earlier run must resume without them."""
 

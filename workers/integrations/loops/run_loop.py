@@ -1,4 +1,4 @@
-"""What both loops of `Learner` do: join, count each pass, set the rates, and end on the final weights.
+"""The base of both loops of `Learner`: join, count each pass, set the rates, and end on the final weights.
 
 Everything is collective, except `close` and the properties.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import os
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
@@ -43,7 +44,7 @@ class Stepper(Protocol):
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None: ...
 
 
-class RunLoop:
+class RunLoop(ABC):
     """The base of both loops. The constructor joins the run.
 
     Args:
@@ -131,17 +132,18 @@ class RunLoop:
             self.learner.close()
             raise
 
+    @abstractmethod
     def _iterate(self) -> Iterator[int]:
-        raise NotImplementedError
+        """Yield the script's numbers."""
 
+    @abstractmethod
     def _end_open_pass(self) -> None:
         """Count the pass that the script has left with `break`, if it has taken its optimizer step."""
-        raise NotImplementedError
 
     @property
+    @abstractmethod
     def step_number(self) -> int:
         """See `Learner.step_number`."""
-        raise NotImplementedError
 
     # ---------------------------------------------------------------------------------------------------------- passes
 

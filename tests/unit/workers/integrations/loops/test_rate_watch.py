@@ -9,7 +9,7 @@ from isles.proto.errors import ScriptError
 from isles.workers.integrations.loops.rate_watch import RateWatch
 
 NUMBERS = [first + offset for first in range(0, 1000, 16) for offset in range(4)]
-"""Those of one of four workers."""
+"""The step numbers of one of four workers."""
 SCHEDULES = {
     "linear": lambda step: 1 - step / 1000,
     "cosine": lambda step: (1 + math.cos(math.pi * step / 1000)) / 2,
