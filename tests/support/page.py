@@ -1,6 +1,6 @@
 """The dashboard's page in Chromium, and a script whose faults a test sets while the page watches."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import takewhile
 from pathlib import Path
 
@@ -63,7 +63,11 @@ class Page:
         return self._wait_for(self.browser, selector, text)
 
     def texts(self, selector):
-        return [one.text for one in self.browser.find_elements("css selector", selector) if one.is_displayed()]
+        from selenium.common.exceptions import StaleElementReferenceException
+
+        while True:
+            with suppress(StaleElementReferenceException):  # the page has drawn itself again meanwhile
+                return [one.text for one in self.browser.find_elements("css selector", selector) if one.is_displayed()]
 
     def resize(self, width, height):
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 640}
