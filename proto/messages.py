@@ -83,6 +83,8 @@ SHARDS_MAX: Final = 4096
 LEARNERS_MAX: Final = 4096
 RELAYS_MAX: Final = 256
 """Maximum relays per broker, with one or two per site."""
+BILLED_REGIONS_MAX: Final = 256
+"""Maximum regions in a bill, which is stored whole at every flush. Clients choose their names."""
 
 METRICS_MAX: Final = 34
 """Maximum metrics per worker: the loss, the learning rate and 32 of its own. Keeps a heartbeat near 2 kB."""
@@ -834,6 +836,8 @@ class Sample(Part):
     unix: NotNegative
     seconds: NotNegative = 0.0
     """Time for which the run has had a broker and live workers."""
+    training_seconds: NotNegative = 0.0
+    """As in the bill."""
     progress: Share = 0.0
     tokens_merged: NotNegative = 0.0
     tokens_produced: Count = 0
@@ -861,12 +865,50 @@ class TimelineEntry(Part):
     fields: Annotated[dict[Text, bool | int | float | AdviceText], Field(max_length=32)] = {}
 
 
+class RegionBill(Part):
+    """What one region has cost, over all starts of its workers, its relays and the broker."""
+
+    region: Name
+    worker_seconds: NotNegative = 0.0
+    """Sum of its workers' times in the run."""
+    bytes_up: Count = 0
+    """Payload bytes that the home broker has received from it."""
+    bytes_down: Count = 0
+    """Payload bytes that the home broker has sent to it. What a relay passes on within the region does not count."""
+
+
+class Bill(Part):
+    """What a run has cost."""
+
+    training_seconds: NotNegative = 0.0
+    """Time in which any worker was past the start of its first step, including the waits for rounds."""
+    trained_unix: NotNegative = 0.0
+    """The end of that time."""
+    regions: Annotated[tuple[RegionBill, ...], Field(max_length=BILLED_REGIONS_MAX, fail_fast=True)] = ()
+    is_partial: bool = False
+    """The run is older than its bill, as one from a release before 0.14.0 is."""
+
+    @property
+    def worker_seconds(self) -> float:
+        return sum(one.worker_seconds for one in self.regions)
+
+    @property
+    def bytes_up(self) -> int:
+        return sum(one.bytes_up for one in self.regions)
+
+    @property
+    def bytes_down(self) -> int:
+        """Payload bytes that have left the home broker for the regions."""
+        return sum(one.bytes_down for one in self.regions)
+
+
 class Telemetry(Part):
     """Monitoring data in STATUS. A full page of samples or events means that more may follow."""
 
     store: Annotated[str, Field(max_length=64)] = ""
     started_unix: NotNegative | None = None
     """When the run was initialised."""
+    bill: Bill | None = None
     learners: Annotated[tuple[LearnerActivity, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
     samples: Annotated[tuple[Sample, ...], Field(max_length=TELEMETRY_PAGE, fail_fast=True)] = ()
     events: Annotated[tuple[TimelineEntry, ...], Field(max_length=TELEMETRY_PAGE, fail_fast=True)] = ()

@@ -137,6 +137,13 @@ class Ending:
         """Whether the run is finished and its model is not final yet."""
         return self._end is not None and not self._end.is_final
 
+    @property
+    def final_unix(self) -> float | None:
+        """The time of the last round, if the model is final."""
+        if self._end is None or not self._end.is_final:
+            return None
+        return max(head.committed_unix for head in self.heads)
+
     def is_late(self, learner: str, incarnation: str) -> bool:
         """Return whether new work of this incarnation comes too late to be merged."""
         return self._end is not None and self._end.learners.get(learner) != incarnation

@@ -1,4 +1,4 @@
-"""Record a run's history, timeline and learner activity in the index, and serve them from memory. Pure.
+"""Record a run's history, timeline, bill and learner activity in the index, and serve them from memory. Pure.
 
 Samples and events are served only once they are written, so their sequence numbers stay valid after a crash.
 """
@@ -22,12 +22,14 @@ from isles.brokers.core.relay_registry import RelayRegistry
 from isles.brokers.core.status import measure_progress
 from isles.brokers.core.undone import marked
 from isles.brokers.monitoring.activity import Activity
+from isles.brokers.monitoring.bill import BillMeter
 from isles.brokers.monitoring.history import add_sample, mean_metrics, not_finite_names
 from isles.brokers.monitoring.timeline import add_entries, is_notable, make_entry
-from isles.brokers.store.index import DamagedEntryError, Index
+from isles.brokers.store.index import RUN_RECORD, DamagedEntryError, Index
 from isles.brokers.store.sql.encoding import encode
 from isles.proto.messages import (
     TELEMETRY_PAGE,
+    Bill,
     LearnerActivity,
     LearnerReport,
     MergeInput,
@@ -47,6 +49,7 @@ _Item = TypeVar("_Item", Sample, TimelineEntry)
 SAMPLE: Final = "sample"
 EVENT: Final = "event"
 LEARNERS: Final = "learners"
+BILL: Final = "bill"
 
 SAVE_SECONDS: Final = 30.0
 """Interval between writes of the learners' reports. Live learners repeat them after a restart."""
@@ -59,6 +62,7 @@ class StoredTelemetry:
     samples: list[Sample] = field(default_factory=list)
     events: list[TimelineEntry] = field(default_factory=list)
     learners: tuple[LearnerActivity, ...] = ()
+    bill: Bill | None = None
 
 
 def read_telemetry(index: Index) -> StoredTelemetry:
@@ -73,6 +77,8 @@ def read_telemetry(index: Index) -> StoredTelemetry:
                 stored.events.append(TimelineEntry.model_validate(fields))
             elif kind == LEARNERS:
                 stored.learners = Telemetry.model_validate(fields).learners
+            elif kind == BILL:
+                stored.bill = Bill.model_validate(fields)
     return stored
 
 
@@ -104,6 +110,9 @@ class Recorder:
         self._activity = Activity(stored.learners, heartbeat_seconds, now)
         for one in membership.infos_of(membership.training):
             self._activity.set_active(one.learner, one.region)
+        self._written_bill = stored.bill
+        self.meter = BillMeter(stored.bill or Bill(is_partial=index.value(RUN_RECORD) is not None), membership)
+        self._write_bill()  # or a crash before the first flush would make a new run look older than its bill
         self._unwritten: list[tuple[float, Log]] = []
         self._record: RunRecord | None = None
         self._started_unix: float | None = None
@@ -118,8 +127,9 @@ class Recorder:
         """Note the start of this broker, which may be a restart or a takeover."""
         self.observe([log("warning" if self._interrupted else "info", "broker.started", incarnation=incarnation)], unix)
 
-    def beat(self, learner: str, message: Progress, now: float, unix: float) -> None:
-        """Record a learner's heartbeat."""
+    def beat(self, learner: str, message: Progress, now: float, unix: float, final_unix: float | None) -> None:
+        """Record a learner's heartbeat. `final_unix` is the time of the last round, once the model is final."""
+        self.meter.beat(learner, message, unix, final_unix)
         self.observe(self._activity.beat(learner, message, now), unix)
 
     def set_stragglers(self, learners: Mapping[str, Straggler | None]) -> None:
@@ -142,6 +152,7 @@ class Recorder:
             learner = fields.get("id") if fields.get("role") == "worker" else fields.get("learner")
             if learner:
                 self._activity.observe(learner, event, unix)
+                self.meter.observe(learner, event, unix)
                 if event.event == "client.joined" and self._interrupted.pop(learner, None) == fields["incarnation"]:
                     fields = {**fields, "is_reconnect": True}
             if is_notable(event):
@@ -160,6 +171,8 @@ class Recorder:
         self._watch_relays(now, unix)
         self._write_events(now)
         self._activity.retain(self._membership.is_active)
+        self.meter.retain(self._membership.is_active)
+        self._write_bill()
         if is_last and self._activity.learners:
             self._write_learners(now)
         seconds, self._sampled_at = now - self._sampled_at, now
@@ -181,6 +194,7 @@ class Recorder:
         return Telemetry(
             store=store,
             started_unix=self._started_unix,
+            bill=self.meter.bill,
             learners=self._activity.listing(),
             samples=marked(_page(self._samples, samples_after), record),
             events=_page(self._events, events_after),
@@ -202,6 +216,7 @@ class Recorder:
             seq=last.seq + 1,
             unix=max(0.0, unix),
             seconds=last.seconds + seconds,
+            training_seconds=self.meter.training_seconds,
             progress=progress,
             tokens_merged=totals.tokens_merged,
             tokens_produced=totals.tokens_produced,
@@ -261,6 +276,11 @@ class Recorder:
     def _write_learners(self, now: float) -> None:
         self._saved_at = now
         self._write(LEARNERS, {0: Telemetry(learners=self._activity.listing())})
+
+    def _write_bill(self) -> None:
+        if (bill := self.meter.bill) != self._written_bill:
+            self._write(BILL, {0: bill})
+            self._written_bill = bill
 
     def _write(self, kind: str, changes: Mapping[int, Part | None]) -> None:
         self._index.put_telemetry([(kind, seq, encode(one)) for seq, one in changes.items() if one])

@@ -262,7 +262,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         is_plan_due = membership.is_census_due
         count_repeats(state.index, session.incarnation, message)
         if not session.has_left:
-            state.recorder.beat(session.id, message, state.now, state.unix)
+            state.recorder.beat(session.id, message, state.now, state.unix, state.ending.final_unix)
         has_lost_shards = membership.has_lost_shards(session.id)
         if message.unmerged and state.record is not None and len(message.unmerged) == state.record.sync.num_fragments:
             if message.unmerged[0][0] >= state.record.rollback_version(0):  # older work will be dropped

@@ -200,6 +200,7 @@ class Router:
         self.state.now, self.state.unix = now, unix
         instructions = [*self._first_review(), *self._dispatch(event)]
         self.state.recorder.observe(instructions, unix)
+        self.state.recorder.meter.count_traffic(event, instructions, self.state.sessions)
         if type(event) is Tick:
             self.state.recorder.tick(now, unix)
         return instructions

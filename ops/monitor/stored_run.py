@@ -91,6 +91,7 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> Ru
         telemetry=Telemetry(
             store=(index.value(ledger.STORE_NAME) or b"").decode(),
             started_unix=start_time(index),
+            bill=stored.bill,
             learners=stored.learners,
         ),
     )
