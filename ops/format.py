@@ -103,6 +103,11 @@ def seconds_text(seconds: float) -> str:
     return f"{whole // 86_400} d {whole % 86_400 // 3600} h"
 
 
+def hours_text(seconds: float) -> str:
+    """Format a sum of machines' times in the unit in which they are rented: `50 s`, `3 min 05 s`, `1,234.5 h`."""
+    return seconds_text(seconds) if round(seconds) < 3600 else f"{seconds / 3600:,.1f} h"
+
+
 def brief(seconds: float) -> str:
     """Format a duration that may be below a second: `0.4 ms`, `12 ms`, `1.5 s`."""
     if seconds < 0.995:

@@ -15,7 +15,7 @@ def build(name: str) -> click.Command:
     @click.command(name)
     @click.argument("folders", nargs=-1, required=True, type=click.Path(path_type=Path))
     def compare(folders: tuple[Path, ...]) -> int:
-        """Print a table of runs, with their losses and the settings that differ.
+        """Print a table of runs, with their losses, the settings that differ, and what each has cost.
 
         Give run folders, a folder that holds some, or the results of Compose. It reads each run's summary.json.
         """

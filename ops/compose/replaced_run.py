@@ -65,6 +65,7 @@ def write_results(
             is_train_loss_not_finite=LOSS_METRIC in view.not_finite,
             num_learners_peak=view.num_learners_peak,
             settings=settings_of(record, given),
+            training_seconds=view.history.training_seconds,
         )
         atomic_write(folder.summary, summary.model_dump_json(indent=2) + "\n")
     has_folder = kind_of(record.task).exports_folder(record.task_settings)

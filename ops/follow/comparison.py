@@ -12,8 +12,9 @@ from typing import Final, NamedTuple
 from isles.ops.admin.export import read_description
 from isles.ops.admin.run_settings import described_settings
 from isles.ops.follow.result_folder import LOCK_FILE, ResultFolder
+from isles.ops.follow.same_loss import Arrival, SameLoss, same_loss
 from isles.ops.follow.summary import Summary, is_of_script
-from isles.ops.format import amount, metric_text, percent, seconds_text
+from isles.ops.format import amount, bytes_text, hours_text, metric_text, percent, seconds_text
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
 from isles.proto.runtime.advice import advised
@@ -21,8 +22,9 @@ from isles.workers.learner.comm.file_settings import FILE_PREFIX
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 from isles.workers.trainer.training.saved_models import is_result
 
-COLUMNS: Final = ("run", "ended", "workers", "tokens", "time", "best loss", "last loss")
+COLUMNS: Final = ("run", "ended", "workers", "tokens", "best loss", "last loss")
 """Each further metric gets a column with its last value. It has no best one, since higher may be better."""
+BILL_COLUMNS: Final = ("run", "whole time", "training", "worker time", "payload that left")
 IMPLIED_PREFIX: Final = re.compile(r"^(task|run|command|file)\.")
 
 
@@ -34,6 +36,12 @@ class Result(NamedTuple):
     @property
     def is_undecayed(self) -> bool:
         return self.summary.progress < 1 and self.settings.get("task.lr_scheduler_type") != "constant"
+
+    @property
+    def validation_set(self) -> str | None:
+        """Name the examples behind its losses. isles cannot see a script's, and assumes that its runs share them."""
+        script = self.settings.get("command")
+        return self.validation_digest or (f"of {script}" if script else None)
 
     def knows(self, key: str) -> bool:
         """Whether a missing key means the default. Before 0.9.0, only the model kept some of the settings."""
@@ -69,7 +77,25 @@ def read_results(paths: Sequence[Path], warn: Callable[[str], None]) -> dict[str
 
 
 def render(results: Mapping[str, Result]) -> Iterator[str]:
-    """Yield the lines of the table, and notes on the losses that do not compare."""
+    """Yield the lines of the tables of losses, bills and times to the same loss, each with its notes."""
+    yield from _losses(results)
+    yield ""
+    yield from _table([BILL_COLUMNS, *([name, *_bill_cells(one.summary)] for name, one in results.items())])
+    if not all(one.summary.whole_bill for one in results.values()):
+        yield "A run that began before release 0.14.0 has only its whole time, and its traffic in all."
+    for examples in dict.fromkeys(filter(None, (one.validation_set for one in results.values()))):
+        peers = {name: one.summary for name, one in results.items() if one.validation_set == examples}
+        if (found := same_loss(peers)) is not None:
+            yield ""
+            yield from _time_to_loss(found)
+
+
+def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+
+
+def _losses(results: Mapping[str, Result]) -> Iterator[str]:
     runs = list(results.values())
     metrics = list(dict.fromkeys(metric for one in runs for metric in one.summary.final_metrics))
     rows = [[*COLUMNS, *metrics, "validation", "settings that differ"]]
@@ -81,15 +107,13 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
         best = summary.best.loss if summary.best else min((one.value for one in summary.losses), default=None)
         last = summary.val_loss_last if summary.is_validated else None
         last = last if summary.site_loss is None else summary.site_loss
-        cells = [name, ended, _workers(summary)]
-        cells += [amount(summary.tokens_merged - summary.tokens_undone), seconds_text(summary.wall_seconds)]
+        cells = [name, ended, _workers(summary), amount(summary.tokens_merged - summary.tokens_undone)]
         cells += ["-" if loss is None else f"{loss:.4f}" for loss in (best, last)]
         cells += [metric_text(summary.final_metrics[one]) if one in summary.final_metrics else "-" for one in metrics]
         cells.append(f"set {sets.index(run.validation_digest) + 1}" if run.validation_digest else "unknown")
         first, *more = list(_differences(run, runs)) or ["" if run.settings else "unknown"]
         rows += [[*cells, first], *([""] * len(cells) + [one] for one in more)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    yield from ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    yield from _table(rows)
     if len(sets) > 1:
         yield "Losses on different validation sets do not compare."
     if not all(one.validation_digest for one in runs):
@@ -97,6 +121,36 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
     if any(one.is_undecayed for one in runs):
         yield "* Ended before its learning rate had decayed, which usually leaves a higher loss."
         yield f"  {advised('finish')} skips the decay, unless you add `--cooldown 10%`."
+
+
+def _bill_cells(summary: Summary) -> list[str]:
+    whole = seconds_text(summary.wall_seconds)
+    if (bill := summary.whole_bill) is None:
+        return [whole, "-", "-", f"broker {bytes_text(summary.bytes_down)}, all regions {bytes_text(summary.bytes_up)}"]
+    sent = [("broker", bill.bytes_down), *((one.region, one.bytes_up) for one in bill.regions)]
+    traffic = ", ".join(f"{place} {bytes_text(num_bytes)}" for place, num_bytes in sent)
+    return [whole, seconds_text(bill.training_seconds), hours_text(bill.worker_seconds), traffic]
+
+
+def _time_to_loss(found: SameLoss) -> Iterator[str]:
+    loss, arrivals = metric_text(found.loss), found.arrivals
+    if untrained := [name for name, one in arrivals.items() if not one.budget_share]:
+        yield f"There is no time to the same loss: {', '.join(untrained)} had {loss} or less before training."
+        return
+    header = ["run", f"training to loss {loss}", "not yet after", "budget used"]
+    yield from _table([header, *([name, *_arrival_cells(one)] for name, one in arrivals.items())])
+    text = "That is the worst of their best losses."
+    if not (behind := found.disfavoured):
+        yield f"{text} The time to it favours no run, since none had more of its rate's decay ahead."
+        return
+    favoured = ", ".join(name for name in arrivals if name not in behind)
+    yield f"{text} The time to it favours {favoured}: {', '.join(behind)} got there earlier in the budget,"
+    yield "and if the learning rate decays, a loss in mid-run is above that of a finished run of the same length."
+
+
+def _arrival_cells(arrival: Arrival) -> list[str]:
+    missed = "-" if arrival.missed_seconds is None else seconds_text(arrival.missed_seconds)
+    return [seconds_text(arrival.training_seconds), missed, percent(arrival.budget_share)]
 
 
 def _workers(summary: Summary) -> str:

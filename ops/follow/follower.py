@@ -157,6 +157,7 @@ class Follower:
             is_train_loss_not_finite=poller.view is not None and LOSS_METRIC in poller.view.not_finite,
             num_learners_peak=poller.view.num_learners_peak if poller.view else 0,
             settings=settings_of(record, given_paths(self._folder), run_state) if record else {},
+            training_seconds=poller.view.history.training_seconds if poller.view else (),
         )
         name, better = self._folder.name_of(summary.name), better_than_last(self._folder, summary)
         summary = summary.model_copy(update={"name": name, "is_best_better": better is not None})

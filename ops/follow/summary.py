@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, TypeVar
 
@@ -10,9 +11,9 @@ from pydantic import BaseModel, ConfigDict
 from isles.ops.monitor.loss_curve import LossCurve, Metric
 from isles.ops.monitor.rounds import rounds_view, worker_shares
 from isles.ops.monitor.sites import site_mean, site_views
-from isles.ops.monitor.view import RoundsView, SiteMean, SiteView, WorkerShare
+from isles.ops.monitor.view import RoundsView, Series, SiteMean, SiteView, WorkerShare
 from isles.ops.monitor.wire_bits import bits_down, bits_up
-from isles.proto.messages import LOSS_METRIC, BestValidation, EarlyStop, RelayInfo, Status
+from isles.proto.messages import LOSS_METRIC, BestValidation, Bill, EarlyStop, RelayInfo, Status
 from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord, Scalar, TokenUnit
@@ -38,6 +39,8 @@ class Loss(BaseModel):
 
     tokens: float
     value: float
+    training_seconds: float | None = None
+    """The time of training after which these weights existed. None if unknown."""
 
 
 class RelayLink(BaseModel):
@@ -82,6 +85,8 @@ class Summary(BaseModel):
     wall_seconds: float = 0.0
     """Total over all starts."""
     starts: int = 1
+    bill: Bill | None = None
+    """None if no broker of 0.14.0 or later has trained the run."""
     val_loss_first: float | None = None
     """Validation loss of version 0 of every fragment."""
     val_loss_last: float | None = None
@@ -99,6 +104,8 @@ class Summary(BaseModel):
     """Runs with the same digest have losses that compare. None for private data, or if unknown."""
     best: BestValidation | None = None
     """The lowest validation loss, and the last rollback point before it."""
+    best_training_seconds: float | None = None
+    """As in a point of `losses`."""
     is_best_better: bool = False
     """Whether `models/best` is clearly better than the last model, and so is the one to use."""
     is_val_loss_not_finite: bool = False
@@ -143,6 +150,16 @@ class Summary(BaseModel):
     site_mean: SiteMean | None = None
     settings: dict[str, Scalar] = {}
     """The run's settings at its end, without secrets. A `task` setting that is missing has its default."""
+
+    @property
+    def whole_bill(self) -> Bill | None:
+        """The bill, if it covers the run from its start."""
+        return None if self.bill is None or self.bill.is_partial else self.bill
+
+    @property
+    def is_rate_constant(self) -> bool:
+        """Whether the learning rate is known not to decay. A script's schedule is unknown."""
+        return self.settings.get("task.lr_scheduler_type") == "constant"
 
     @property
     def site_loss(self) -> float | None:
@@ -197,10 +214,12 @@ def summarise(
     is_train_loss_not_finite: bool = False,
     num_learners_peak: int = 0,
     settings: Mapping[str, Scalar] | None = None,
+    training_seconds: Series = (),
 ) -> Summary:
     """Build the summary from the launcher's own data and the broker's last status, if there is one.
 
     `num_fragments` counts parameter fragments (P). An additional fragment in the status holds buffers.
+    `training_seconds` is that curve of the run's history, which gives the losses their times.
     """
     of_script = {key: ", ".join(values) for key, values in status.script_settings.items()} if status else {}
     own: dict[str, Any] = {
@@ -220,14 +239,38 @@ def summarise(
         **({} if record is None else _model_fields(record)),
     }
     own["is_val_loss_not_finite"] = curve.is_not_finite
-    chosen = chosen_evenly(curve.points, LOSSES_MAX)
-    own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
+    own["losses"] = tuple(
+        Loss(tokens=one.tokens, value=one.value, training_seconds=_seconds_at(one.tokens, status, training_seconds))
+        for one in chosen_evenly(curve.points, LOSSES_MAX)
+    )
+    if status is not None and status.best is not None:
+        own["best_training_seconds"] = _seconds_at(status.best.tokens, status, training_seconds)
     own |= {"val_loss_first": curve.first, "val_loss_last": curve.last, "val_accuracy_last": curve.accuracy}
     own |= {"val_examples_last": curve.num_examples, "validation_digest": curve.digest, "val_metrics": curve.metrics}
     summary = Summary(**own, **({} if status is None else _broker_fields(status, num_fragments)))
     if has_lost_evaluator and not summary.is_validated:
         return summary.model_copy(update=dict.fromkeys(("val_loss_last", "val_accuracy_last", "val_examples_last")))
     return summary
+
+
+def _bill(status: Status | None) -> Bill | None:
+    """Return None also for an earlier release's run that a broker has only opened."""
+    bill = status.telemetry.bill if status and status.telemetry else None
+    return None if bill is None or (bill.is_partial and not bill.training_seconds) else bill
+
+
+def _seconds_at(tokens: float, status: Status | None, history: Series) -> float | None:
+    """Interpolate the time of training in which this many tokens were merged. A slow validation does not add to it."""
+    if status is None or (bill := _bill(status)) is None or bill.is_partial:
+        return None
+    if not tokens:
+        return 0.0
+    if round(tokens) >= round(last_tokens := status.totals.tokens_merged):
+        return round(bill.training_seconds, 3)
+    points = [(0.0, 0.0), *((one.tokens, one.value) for one in history), (last_tokens, bill.training_seconds)]
+    at = bisect_left(points, tokens, key=lambda point: point[0])
+    (tokens_before, before), (tokens_after, after) = points[at - 1 : at + 1]
+    return round(before + (after - before) * (tokens - tokens_before) / (tokens_after - tokens_before), 3)
 
 
 def _model_fields(record: RunRecord) -> dict[str, Any]:
@@ -247,6 +290,7 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
         "name": status.name or status.run,
         "progress": status.shown_progress,
         "token_unit": status.token_unit,
+        "bill": _bill(status),
         "best": status.best,
         "early_stop": status.early_stop,
         "tokens_produced": totals.tokens_produced,

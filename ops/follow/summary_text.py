@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from rich.console import Group, RenderableType
@@ -15,6 +16,7 @@ from isles.ops.format import (
     amount,
     bytes_text,
     counted,
+    hours_text,
     loss_text,
     metric_text,
     percent,
@@ -85,9 +87,7 @@ def _summary_grid(summary: Summary, kept: BestModel | None) -> Table:
             "  contributions", f"{outcomes.merged} merged, {outcomes.rejected} rejected, {outcomes.expired} expired"
         )
     _add_work(grid, summary, unit)
-    grid.add_row("  traffic", f"{bytes_text(summary.bytes_up)} up, {bytes_text(summary.bytes_down)} down")
-    if summary.relays:
-        grid.add_row("  relays", "\n".join(_link(relay) for relay in summary.relays))
+    _add_bill(grid, summary)
     grid.add_row("  trained", _trained(summary))
     grid.add_row("  restarts", _restarts(summary))
     return grid
@@ -125,6 +125,28 @@ def _add_work(grid: Table, summary: Summary, unit: str) -> None:
         grid.add_row(f"  {part.name}", Text(f"{part.value} ({part.mode})"))
     if summary.rounds is not None and summary.rounds.advice:
         grid.add_row("", Text(summary.rounds.advice, style="yellow"))
+
+
+def _add_bill(grid: Table, summary: Summary) -> None:
+    if (bill := summary.bill) is not None:
+        since = "; only since the upgrade to 0.14.0 or later" if bill.is_partial else ""
+        times = {one.region: hours_text(one.worker_seconds) for one in bill.regions if one.worker_seconds}
+        grid.add_row("  training time", f"{seconds_text(bill.training_seconds)} without the start{since}")
+        grid.add_row("  worker time", f"{hours_text(bill.worker_seconds)} over all workers{_by_region(times)}{since}")
+    if (bill := summary.whole_bill) is None:
+        traffic = f"{bytes_text(summary.bytes_up)} of payload up, {bytes_text(summary.bytes_down)} down"
+    else:
+        sizes = {one.region: bytes_text(one.bytes_up) for one in bill.regions}
+        senders = "the regions" + _by_region(sizes) if len(sizes) > 1 else "the workers' region"
+        up, down = bytes_text(bill.bytes_up), bytes_text(bill.bytes_down)
+        traffic = f"{up} of payload left {senders}, {down} left the broker"
+    grid.add_row("  traffic", traffic)
+    if relays := [one for one in summary.relays if bill is None or one.num_waiting]:
+        grid.add_row("  relays", "\n".join(map(_link, relays)))
+
+
+def _by_region(texts: Mapping[str, str]) -> str:
+    return f" ({', '.join(f'{region} {text}' for region, text in texts.items())})" if len(texts) > 1 else ""
 
 
 def _trained(summary: Summary) -> str:

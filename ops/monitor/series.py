@@ -175,6 +175,7 @@ class Trends:
 
     def _measurements(self, sample: Sample) -> Iterator[tuple[str, float]]:
         yield from ((name, sample.gauges[name]) for name in GAUGES if name in sample.gauges)
+        yield "training_seconds", sample.training_seconds
         base = self._before(sample, self._window)
         if (seconds := sample.seconds - base.seconds) > 0:
             yield "bytes_up_per_second", max(0, sample.bytes_up - base.bytes_up) / seconds

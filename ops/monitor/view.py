@@ -192,6 +192,8 @@ class History:
     blocked_fraction: Series = ()
     bytes_up_per_second: Series = ()
     bytes_down_per_second: Series = ()
+    training_seconds: Series = ()
+    """The bill's time of training so far."""
     metrics: Mapping[str, Series] = field(default_factory=dict)
     """Custom metrics, averaged over the learners."""
     evaluations: Mapping[str, Series] = field(default_factory=dict)

@@ -8,6 +8,7 @@ import pytest
 
 from isles.ops.admin.export import read_description
 from isles.ops.cli.main import run
+from isles.ops.format import bytes_text, seconds_text
 from support.releases import KILLED_RUNS, RUNS, unpack
 
 
@@ -15,9 +16,12 @@ from support.releases import KILLED_RUNS, RUNS, unpack
 def compare(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
 
-    def read(*folders, code=0):
+    def read(*folders, code=0, table=0):
+        """Return the lines of one table with its notes, if there is one, and then the warnings."""
         assert run(["compare", *folders]) == code
-        return [" ".join(line.split()) for line in "".join(capsys.readouterr()).splitlines()]
+        output, warnings = capsys.readouterr()
+        lines = "".join(output.split("\n\n")[table : table + 1]).splitlines() + warnings.splitlines()
+        return [" ".join(line.split()) for line in lines]
 
     return read
 
@@ -36,9 +40,9 @@ def test_the_results_of_compose_are_listed_with_the_settings_that_differ(compare
     write("results", {"task.learning_rate": 0.001, "task.note": "[red]\x1b"}, name="lower")
     Path("results/.follower.lock").touch()
     assert compare("results", "results/runs")[1:] == [
-        "run-1 finished - 900 1 min 05 s 2.0000 2.5000 set 1 learning_rate=0.01",
+        "run-1 finished - 900 2.0000 2.5000 set 1 learning_rate=0.01",
         "note=default",
-        "lower finished - 900 1 min 05 s 2.0000 2.5000 set 1 learning_rate=0.001",
+        "lower finished - 900 2.0000 2.5000 set 1 learning_rate=0.001",
         r"note=[red]\x1b",
     ]
 
@@ -49,9 +53,9 @@ def test_other_examples_an_early_end_and_an_outdated_loss_are_marked(compare):
     write("c", status="interrupted", tokens_merged=950, validation_digest=None)
     lines = compare(".")
     assert lines[1:4] == [
-        "a finished at 50.0 % * - 900 1 min 05 s 2.0000 2.5000 set 1 task=gpt",
-        "b finished at 50.0 % - 900 1 min 05 s 2.0000 2.5000 set 2 task=hf",
-        "c interrupted - 950 1 min 05 s 2.0000 - unknown task=gpt",
+        "a finished at 50.0 % * - 900 2.0000 2.5000 set 1 task=gpt",
+        "b finished at 50.0 % - 900 2.0000 2.5000 set 2 task=hf",
+        "c interrupted - 950 2.0000 - unknown task=gpt",
     ]
     assert all(text in "".join(lines[4:]) for text in ("do not compare", "may not compare", "--cooldown 10%"))
 
@@ -108,9 +112,73 @@ def test_a_released_result_has_the_settings_of_its_model(compare, tmp_path, rele
     assert f"learning_rate={read_description(model)['task_settings']['learning_rate']}" in text
     assert ("codec_up" in text) == ("settings" in summary), "only summaries since 0.9.0 have the sync settings"
     assert text.count("left out") == len(KILLED_RUNS.get(release, ())), "a killed run has no summary"
+    bills = "\n".join(compare(".", table=1))
+    assert f"{seconds_text(summary['wall_seconds'])} - - broker {bytes_text(summary['bytes_down'])}" in bills
 
 
 @pytest.mark.parametrize(("peak", "total", "cell"), [(2, 2, "2"), (2, 5, "2 (5 in all)"), (0, 5, "5 in all")])
 def test_replaced_workers_are_counted_apart(compare, peak, total, cell):
     write("a", num_learners_peak=peak, num_learners=total)
     assert compare("a")[1].startswith(f"a finished {cell} 900")
+
+
+def test_the_bill_has_the_times_and_what_left_each_region(compare):
+    regions = [
+        {"region": "eu", "worker_seconds": 90_000, "bytes_up": 2000, "bytes_down": 10_000},
+        {"region": "us", "worker_seconds": 1800, "bytes_up": 3000, "bytes_down": 20_000},
+    ]
+    write("new", bill={"training_seconds": 25, "regions": regions})
+    write("resumed", bill={"training_seconds": 5, "regions": regions, "is_partial": True}, bytes_up=7, bytes_down=8)
+    assert compare(".", table=1)[1:] == [
+        "new 1 min 05 s 25 s 25.5 h broker 30 kB, eu 2 kB, us 3 kB",
+        "resumed 1 min 05 s - - broker 8 B, all regions 7 B",
+        "A run that began before release 0.14.0 has only its whole time, and its traffic in all.",
+    ]
+
+
+def timed(*values):
+    """Return a curve with a validation after each 300 tokens and 10 seconds."""
+    return [{"tokens": 300 * at, "value": value, "training_seconds": 10 * at} for at, value in enumerate(values)]
+
+
+def test_the_time_to_the_worst_best_loss_favours_the_run_that_ended_there(compare):
+    write("slow", losses=timed(5, 4, 3.5, 3))
+    write("quick", losses=timed(5, 2.9, 3.1, 1))
+    write("other-set", losses=timed(9, 9, 9, 8), validation_digest="bb")
+    write("untimed", losses=[{"tokens": 900, "value": 7}])
+    header, slow, quick, *note = compare(".", table=2)
+    assert "training to loss 3.0000" in header
+    assert (slow, quick) == ("slow 30 s 20 s 100 %", "quick 10 s 0.0 s 33.3 %")
+    assert "favours slow: quick got there earlier" in note[0]
+    assert compare(".", table=3) == []
+
+
+@pytest.mark.parametrize(
+    ("settings", "losses"), [({"task.lr_scheduler_type": "constant"}, (5, 2, 2, 1)), ({}, (5, 4, 4, 1))]
+)
+def test_no_run_is_favoured_if_none_had_decay_ahead(compare, settings, losses):
+    write("a", losses=timed(5, 4, 3.5, 3))
+    write("b", settings, losses=timed(*losses))
+    assert "favours no run" in compare(".", table=2)[-1]
+
+
+def test_a_best_loss_that_the_thinned_curve_lacks_is_timed(compare):
+    best = {"loss": 3.0, "round": 5, "tokens": 450, "versions": {}}
+    write("a", losses=timed(5, 4, 3.5, 3.6), best=best, best_training_seconds=15)
+    write("b", losses=timed(5, 4, 3.2, 1))
+    lines = compare(".", table=2)
+    assert lines[1:3] == ["a 15 s 10 s 50.0 %", "b 30 s 20 s 100 %"]
+    assert "favours b: a got" in lines[3]
+
+
+def test_a_run_that_never_improved_leaves_no_time_to_compare(compare):
+    write("diverged", losses=timed(5, 6, 7, 8))
+    write("good", losses=timed(5.1, 4, 3, 2))
+    assert compare(".", table=2) == ["There is no time to the same loss: diverged had 5.0000 or less before training."]
+
+
+def test_only_the_runs_of_one_script_are_timed_together(compare):
+    for name, command in {"a": "train.py", "b": "train.py", "c": "other.py"}.items():
+        write(name, {"command": command}, losses=timed(5, 4, 3, 2), task="", validation_digest=None)
+    assert [line.split()[0] for line in compare(".", table=2)[1:-1]] == ["a", "b"]
+    assert compare("a", "c", table=2) == []

@@ -14,8 +14,9 @@ from isles.ops.follow.summary import (
 )
 from isles.ops.follow.summary_text import render_summary
 from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.monitor.view import Point
 from isles.ops.monitor.wire_bits import bits_down, bits_up
-from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo
+from isles.proto.messages import Bill, LearnerInfo, RegionBill, ReportInfo, Status, Telemetry, Totals, VersionInfo
 
 KEYS = {
     "status", "tokens_produced", "tokens_merged", "rounds_committed", "wall_seconds", "val_loss_first",
@@ -140,3 +141,41 @@ def test_after_the_evaluator_failed_only_a_loss_of_the_final_parameters_is_the_l
     text = console.export_text()
     assert "warning: it [failed]" in text
     assert ("unknown for the final model; it was 2.500 at 50 tokens" in text) == (loss is None)
+
+
+def billed(status, bill, curve=None, history=()):
+    """Return the summary of a run with this bill, and its text on one line."""
+    ending = {"ended": "finished", "text": "", "wall_seconds": 65, "restarts": {}, "training_seconds": history}
+    summary = summarise(status.changed(telemetry=Telemetry(bill=bill)), curve or LossCurve(), **ending, **TRAINED)
+    console = Console(width=200, record=True)
+    console.print(render_summary(summary))
+    return summary, " ".join(console.export_text().split())
+
+
+REGIONS = (
+    RegionBill(region="eu", worker_seconds=30, bytes_up=2000, bytes_down=10_000),
+    RegionBill(region="us", worker_seconds=7200, bytes_up=3000, bytes_down=20_000),
+)
+
+
+def test_the_bill_is_shown_by_region(status):
+    _, text = billed(status, Bill(training_seconds=25, regions=REGIONS))
+    assert "training time 25 s without the start worker time 2.0 h over all workers (eu 30 s, us 2.0 h)" in text
+    assert "5 kB of payload left the regions (eu 2 kB, us 3 kB), 30 kB left the broker" in text
+
+
+@pytest.mark.parametrize("seconds", [0, 25])
+def test_a_run_that_is_older_than_its_bill_shows_what_is_known(status, seconds):
+    bill = Bill(training_seconds=seconds, regions=REGIONS, is_partial=True)
+    summary, text = billed(status, bill, LossCurve.of([report(1, 2.5, 1, 1)]))
+    assert "2.5 kB of payload up, 7 B down" in text
+    assert ("25 s without the start; only since the upgrade" in text) == ("worker time" in text) == bool(seconds)
+    assert summary.losses[0].training_seconds is None
+
+
+def test_a_loss_has_the_time_at_which_its_weights_were_merged(status):
+    reports = [report(seq, 2.5, seq, seq).changed(tokens=tokens) for seq, tokens in enumerate((0, 20, 40, 70, 99.6))]
+    # The first round takes 4 s, and no round comes between 6 and 20 s.
+    history = [Point(0, tokens, seconds) for tokens, seconds in ((0, 2), (0, 4), (40, 6), (40, 20), (80, 22))]
+    summary, _ = billed(status, Bill(training_seconds=25), LossCurve.of(reports), history)
+    assert [one.training_seconds for one in summary.losses] == [0, 5, 6, 21.5, 25]
