@@ -94,6 +94,14 @@ def _outlive_sigterm(leak_watch):  # noqa: F811 - the timers must end before the
         module.DEADLINE.cancel()
 
 
+@pytest.fixture(autouse=True)
+def _forget_compiled_code():
+    """Reset torch.compile after a test that has used it: its limit of graphs for a function counts per process."""
+    yield
+    if (frames := sys.modules.get("torch._dynamo.convert_frame")) and frames.input_codes.seen:
+        sys.modules["torch"].compiler.reset()
+
+
 @pytest.fixture
 def tiny_model(tmp_path, monkeypatch):
     """Save a small random transformers model of the given kind; return its folder. Nothing is downloaded."""

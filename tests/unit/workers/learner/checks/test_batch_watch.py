@@ -65,7 +65,6 @@ def test_a_copy_of_a_watched_model_runs_without_isles():
 @pytest.mark.long
 @pytest.mark.parametrize("is_wrapper_watched", [True, False])
 def test_a_compiled_model_is_not_compiled_again(is_wrapper_watched):
-    torch.compiler.reset()
     model, graphs = Net(), []
     compiled = torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph, fullgraph=True)
     found = checksum(1, lambda _, batch: compiled(batch), compiled if is_wrapper_watched else model)

@@ -349,7 +349,6 @@ def test_a_compiled_update_has_room_for_the_graphs_of_both_decays():
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 @pytest.mark.parametrize(("has_copies", "reported", "applied"), [(False, 20, 20), (True, 0, 5)])
 def test_one_compiled_function_may_step_several_optimizers(has_copies, reported, applied):
-    torch.compiler.reset()
     graphs, run = [], Watched(lambda params, **rest: [optim.AdamW(part, **rest) for part in (params[:1], params[1:])])
 
     @torch.compile(backend=lambda graph, _: graphs.append(graph) or graph)

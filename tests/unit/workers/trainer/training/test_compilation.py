@@ -25,13 +25,10 @@ NUM_STEPS = 20
 
 
 @pytest.fixture(autouse=True)
-def fresh_compiler(monkeypatch):
+def no_trace_log(monkeypatch):
     monkeypatch.setattr(
         "torch._logging._internal.trace_log", logging.getLogger("unused")
     )  # pytest's handler enables it
-    torch.compiler.reset()
-    yield
-    torch.compiler.reset()
 
 
 @pytest.fixture
