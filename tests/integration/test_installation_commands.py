@@ -90,10 +90,7 @@ def four_bits(clone):
 
 def own_loop(clone):
     clone.train("--workers=2 --tokens=50k -- python examples/own_loop.py")
-
-
-def recommender(clone):
-    clone.run("pip install -e '.[train]'")
+    clone.run("pip install -r examples/recommender/requirements.txt")
     clone.train("--workers=1 --tokens=50k -- python examples/recommender/train.py")
 
 
@@ -155,7 +152,6 @@ JOBS = {
     f"{PINNED} -e '.[hf]'": fine_tune,
     f"{PINNED} -e '.[bitsandbytes]'": four_bits,
     "pip install -e '.[train]'": own_loop,
-    "pip install -r examples/recommender/requirements.txt": recommender,
     "pip install -e '.[trl]'": trl,
     "pip install -e '.[opacus]'": opacus,
     f"{PINNED} -e '.[dashboard]'": dashboard,
