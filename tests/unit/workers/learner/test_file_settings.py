@@ -89,6 +89,6 @@ def test_a_secret_hides_no_other_edit_in_a_json_file_of_one_line(describe):
 
 
 def test_keys_that_are_no_names_are_data(describe):
-    people = {"ann@example.com": 54, "Ann Lee": {"age": 54}, "/home/ann": 54}
+    people = {"ann@example.com": 54, "Ann Lee": {"age": 54}, "/people/ann": 54}
     settings = describe({"a.json": json.dumps({"people": people, "warm-up": 5, "stages": [{"lr": 1}]})})
     assert [key for key in settings if key.startswith("config.")] == ["config.warm-up", "config.stages.0.lr"]

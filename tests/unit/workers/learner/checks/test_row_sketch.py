@@ -107,7 +107,7 @@ def test_sliding_windows_are_not_copied_and_a_file_of_arrays_is_not_read(tmp_pat
     series = np.random.default_rng(0).random((COUNT + 511, 32), np.float32)
     view = np.lib.stride_tricks.sliding_window_view(series, 512, axis=0)
     np.savez_compressed(tmp_path / "rows.npz", rows=np.zeros(view.nbytes // 8, np.uint8))
-    with np.load(tmp_path / "rows.npz") as arrays:
+    with np.lib.npyio.NpzFile(tmp_path / "rows.npz") as arrays:
         tracemalloc.start()
         try:
             sketch_rows(Rows(COUNT, windows=view, arrays=arrays), None)
