@@ -53,6 +53,7 @@ NAMES_BY_VALUE = {
     "benchmarks/quality/adapters.py": "the attributes of the task that it wraps",
     "benchmarks/quality/momentum.py": "the attributes of the task that it wraps",
     "benchmarks/scale/learners.py": "columns of its own table",
+    "benchmarks/wan/rounds_taps.py": "the methods that it wraps",
     "benchmarks/device_copies.py": "two fixed dtypes",
     "ops/compose/container.py": "two fixed modules of torch",
     "ops/doctor/device.py": "two fixed dtypes",
