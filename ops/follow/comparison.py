@@ -22,8 +22,6 @@ from isles.workers.learner.comm.file_settings import FILE_PREFIX
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 from isles.workers.trainer.training.saved_models import is_result
 
-COLUMNS: Final = ("run", "ended", "workers", "tokens", "best loss", "last loss")
-"""Each further metric gets a column with its last value. It has no best one, since higher may be better."""
 BILL_COLUMNS: Final = ("run", "whole time", "training", "worker time", "payload that left")
 IMPLIED_PREFIX: Final = re.compile(r"^(task|run|command|file)\.")
 
@@ -96,9 +94,12 @@ def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 
 def _losses(results: Mapping[str, Result]) -> Iterator[str]:
+    """Give each further metric a column with its last value. It has no best one, since higher may be better."""
     runs = list(results.values())
     metrics = list(dict.fromkeys(metric for one in runs for metric in one.summary.final_metrics))
-    rows = [[*COLUMNS, *metrics, "validation", "settings that differ"]]
+    units = {one.summary.token_unit for one in runs}
+    header = ["run", "ended", "workers", min(units) if len(units) == 1 else "trained on", "best loss", "last loss"]
+    rows = [[*header, *metrics, "validation", "settings that differ"]]
     sets = list(dict.fromkeys(one.validation_digest for one in runs if one.validation_digest))
     for name, run in results.items():
         summary = run.summary
@@ -107,8 +108,9 @@ def _losses(results: Mapping[str, Result]) -> Iterator[str]:
         best = summary.best.loss if summary.best else min((one.value for one in summary.losses), default=None)
         last = summary.val_loss_last if summary.is_validated else None
         last = last if summary.site_loss is None else summary.site_loss
-        cells = [name, ended, _workers(summary), amount(summary.tokens_merged - summary.tokens_undone)]
-        cells += ["-" if loss is None else f"{loss:.4f}" for loss in (best, last)]
+        work = amount(summary.tokens_merged - summary.tokens_undone)
+        cells = [name, ended, _workers(summary), work if len(units) == 1 else f"{work} {summary.token_unit}"]
+        cells += ["-" if loss is None else metric_text(loss) for loss in (best, last)]
         cells += [metric_text(summary.final_metrics[one]) if one in summary.final_metrics else "-" for one in metrics]
         cells.append(f"set {sets.index(run.validation_digest) + 1}" if run.validation_digest else "unknown")
         first, *more = list(_differences(run, runs)) or ["" if run.settings else "unknown"]
@@ -137,20 +139,23 @@ def _time_to_loss(found: SameLoss) -> Iterator[str]:
     if untrained := [name for name, one in arrivals.items() if not one.budget_share]:
         yield f"There is no time to the same loss: {', '.join(untrained)} had {loss} or less before training."
         return
-    header = ["run", f"training to loss {loss}", "not yet after", "budget used"]
+    header = ["run", f"time to loss {loss}", "loss then", "validated before at", "budget used"]
     yield from _table([header, *([name, *_arrival_cells(one)] for name, one in arrivals.items())])
-    text = "That is the worst of their best losses."
-    if not (behind := found.disfavoured):
-        yield f"{text} The time to it favours no run, since none had more of its rate's decay ahead."
-        return
-    favoured = ", ".join(name for name in arrivals if name not in behind)
-    yield f"{text} The time to it favours {favoured}: {', '.join(behind)} got there earlier in the budget,"
-    yield "and if the learning rate decays, a loss in mid-run is above that of a finished run of the same length."
+    text = f"{loss} is the worst of their best losses. These times of training"
+    if len(favoured := found.favoured) == len(arrivals):
+        yield f"{text} favour no run."
+    else:
+        yield f"{text} favour {', '.join(favoured)}:" if favoured else f"{text} are all too long:"
+    if late := found.seen_late:
+        yield f"- {', '.join(late)} passed that loss between two distant validations, perhaps much sooner."
+    if undecayed := found.undecayed:
+        names = ", ".join(undecayed)
+        yield f"- {names} got there in mid-run. If the learning rate decays, a shorter run would get there sooner."
 
 
 def _arrival_cells(arrival: Arrival) -> list[str]:
     missed = "-" if arrival.missed_seconds is None else seconds_text(arrival.missed_seconds)
-    return [seconds_text(arrival.training_seconds), missed, percent(arrival.budget_share)]
+    return [seconds_text(arrival.training_seconds), metric_text(arrival.loss), missed, percent(arrival.budget_share)]
 
 
 def _workers(summary: Summary) -> str:

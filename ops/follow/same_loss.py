@@ -9,11 +9,14 @@ from isles.ops.follow.summary import Summary
 
 SCHEDULE_GAP_MIN: Final = 0.05
 """Runs that are closer than this in their schedules have about the same part of the decay behind them."""
+VALIDATION_GAP_MAX: Final = 0.1
+"""A time is imprecise if more than this part of it lies between the last two validations."""
 
 
 class Arrival(NamedTuple):
     """A run's first validation at or below a loss."""
 
+    loss: float
     training_seconds: float
     missed_seconds: float | None
     """The time of the validation before it. The run passed that loss somewhere between the two."""
@@ -32,10 +35,25 @@ class SameLoss(NamedTuple):
     arrivals: dict[str, Arrival]
 
     @property
-    def disfavoured(self) -> dict[str, Arrival]:
-        """The runs that had clearly more of their rate's decay before them than another run had."""
+    def undecayed(self) -> list[str]:
+        """The runs that had clearly more of their rate's decay ahead than another run had."""
         furthest = max(one.decayed_share for one in self.arrivals.values())
-        return {name: one for name, one in self.arrivals.items() if furthest - one.decayed_share > SCHEDULE_GAP_MIN}
+        return [name for name, one in self.arrivals.items() if furthest - one.decayed_share > SCHEDULE_GAP_MIN]
+
+    @property
+    def seen_late(self) -> list[str]:
+        """The runs that passed the loss at an unknown point of a long time without a validation."""
+        return [
+            name
+            for name, one in self.arrivals.items()
+            if one.loss < self.loss and (one.missed_seconds or 0.0) < (1 - VALIDATION_GAP_MAX) * one.training_seconds
+        ]
+
+    @property
+    def favoured(self) -> list[str]:
+        """The runs whose times have neither of those handicaps."""
+        handicapped = {*self.undecayed, *self.seen_late}
+        return [name for name in self.arrivals if name not in handicapped]
 
 
 def same_loss(runs: Mapping[str, Summary]) -> SameLoss | None:
@@ -65,6 +83,7 @@ def _arrival(summary: Summary, curve: list[_Point], loss: float) -> Arrival:
     at, point = next((at, point) for at, point in enumerate(curve) if point.loss <= loss)
     share = min(1.0, point.tokens / max(1, summary.tokens_merged))
     return Arrival(
+        loss=point.loss,
         training_seconds=point.seconds,
         missed_seconds=curve[at - 1].seconds if at else None,
         budget_share=summary.progress * share,

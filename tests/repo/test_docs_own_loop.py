@@ -112,3 +112,6 @@ def test_the_recommender_learns_and_its_metric_reaches_the_results(root, tmp_pat
     assert summary["val_loss_last"] < summary["val_loss_first"]
     assert f"{recall['first']:.4f} → {recall['last']:.4f}" in printed
     assert f"{recall['last']:.4f}" in isles("compare", "run")
+    [region] = summary["bill"]["regions"]
+    assert 0 < summary["bill"]["training_seconds"] <= min(summary["wall_seconds"], region["worker_seconds"])
+    assert region["bytes_up"] > summary["bytes_up"], "the initial weights count too"

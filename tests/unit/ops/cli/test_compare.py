@@ -60,6 +60,16 @@ def test_other_examples_an_early_end_and_an_outdated_loss_are_marked(compare):
     assert all(text in "".join(lines[4:]) for text in ("do not compare", "may not compare", "--cooldown 10%"))
 
 
+def test_small_losses_keep_their_digits_and_counts_their_unit(compare):
+    write("a", token_unit="steps", val_loss_last=9.2e-6, losses=[{"tokens": 900, "value": 9.2e-6}])
+    write("b", token_unit="examples")
+    assert compare("a")[0].startswith("run ended workers steps best loss")
+    assert compare(".")[1:] == [
+        "a finished - 900 steps 9.200e-06 9.200e-06 set 1",
+        "b finished - 900 examples 2.0000 2.5000 set 1",
+    ]
+
+
 def test_each_metric_of_a_final_model_has_a_column(compare):
     write("a", val_metrics={"ndcg": {"first": 0, "last": 0.25, "tokens": 900}})
     write("b", val_metrics={"ndcg": {"first": 0, "last": 0.5, "tokens": 450}})
@@ -147,19 +157,28 @@ def test_the_time_to_the_worst_best_loss_favours_the_run_that_ended_there(compar
     write("other-set", losses=timed(9, 9, 9, 8), validation_digest="bb")
     write("untimed", losses=[{"tokens": 900, "value": 7}])
     header, slow, quick, *note = compare(".", table=2)
-    assert "training to loss 3.0000" in header
-    assert (slow, quick) == ("slow 30 s 20 s 100 %", "quick 10 s 0.0 s 33.3 %")
-    assert "favours slow: quick got there earlier" in note[0]
+    assert "time to loss 3.0000" in header
+    assert (slow, quick) == ("slow 30 s 3.0000 20 s 100 %", "quick 10 s 2.9000 0.0 s 33.3 %")
+    assert note[0].endswith("favour slow:")
+    assert note[-1].startswith("- quick got there in mid-run")
     assert compare(".", table=3) == []
 
 
 @pytest.mark.parametrize(
-    ("settings", "losses"), [({"task.lr_scheduler_type": "constant"}, (5, 2, 2, 1)), ({}, (5, 4, 4, 1))]
+    ("settings", "losses"), [({"task.lr_scheduler_type": "constant"}, (5, 3, 2, 1)), ({}, (5, 4, 4, 3))]
 )
 def test_no_run_is_favoured_if_none_had_decay_ahead(compare, settings, losses):
     write("a", losses=timed(5, 4, 3.5, 3))
     write("b", settings, losses=timed(*losses))
-    assert "favours no run" in compare(".", table=2)[-1]
+    assert compare(".", table=2)[-1].endswith("favour no run.")
+
+
+@pytest.mark.parametrize(("num_before", "is_late"), [(3, True), (20, False)])
+def test_rare_validations_count_against_the_run_that_passed_the_loss_between_them(compare, num_before, is_late):
+    for name, last in {"a": 3, "b": 1}.items():
+        write(name, losses=timed(*[5] * num_before, last), tokens_merged=300 * num_before)
+    text = " ".join(compare(".", table=2))
+    assert ("favour a: - b passed that loss between two" in text, "favour no run" in text) == (is_late, not is_late)
 
 
 def test_a_best_loss_that_the_thinned_curve_lacks_is_timed(compare):
@@ -167,8 +186,9 @@ def test_a_best_loss_that_the_thinned_curve_lacks_is_timed(compare):
     write("a", losses=timed(5, 4, 3.5, 3.6), best=best, best_training_seconds=15)
     write("b", losses=timed(5, 4, 3.2, 1))
     lines = compare(".", table=2)
-    assert lines[1:3] == ["a 15 s 10 s 50.0 %", "b 30 s 20 s 100 %"]
-    assert "favours b: a got" in lines[3]
+    assert lines[1:3] == ["a 15 s 3.0000 10 s 50.0 %", "b 30 s 1.0000 20 s 100 %"]
+    assert lines[3].endswith("are all too long:")
+    assert [line.split()[1:3] for line in lines[4:]] == [["b", "passed"], ["a", "got"]]
 
 
 def test_a_run_that_never_improved_leaves_no_time_to_compare(compare):
