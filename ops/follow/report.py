@@ -48,6 +48,10 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None, hi
     if plan.get("can_sample") is False:
         steps.pop("sample", None)
     rows = list(steps.items())
+    outputs = (folder.errors(one.learner) for one in summary.workers)
+    if not summary.task and (printed := sorted(path for path in outputs if path.is_file() and path.stat().st_size)):
+        more = f" and {len(printed) - 1} more" if len(printed) > 1 else ""
+        rows.append(("script's output", f"{hints.shown(printed[0])}{more}"))
     for earlier, then in earlier_results(folder, summary):
         loss = then.val_loss_last if then.site_loss is None else then.site_loss
         note = "" if loss is None else f"  (validation loss {loss_text(loss)})"

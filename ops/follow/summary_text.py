@@ -100,9 +100,8 @@ def _add_validation(grid: Table, summary: Summary, unit: str) -> None:
     if summary.is_val_loss_not_finite:
         grid.add_row("  validation loss", Text(NOT_FINITE + earlier, style="yellow"))
     elif summary.val_loss_last is not None:
-        first = "unknown" if summary.val_loss_first is None else loss_text(summary.val_loss_first)
         loss = Text.assemble(
-            f"{first} → ",
+            "" if summary.val_loss_first is None else f"{loss_text(summary.val_loss_first)} → ",
             (loss_text(summary.val_loss_last), "bold"),
             f"{loss_unit(summary.task, summary.val_accuracy_last)}{coverage_text(summary.val_examples_last)}  ",
         )

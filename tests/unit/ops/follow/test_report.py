@@ -73,6 +73,16 @@ def test_the_suggested_patience_can_still_end_the_run(patience, stretch, progres
     assert f"--early-stopping-patience {suggested}\n" in capsys.readouterr().out
 
 
+def test_the_summary_of_a_script_names_the_files_with_its_output(tmp_path, capsys):
+    folder = RunFolder(tmp_path)
+    folder.logs.mkdir()
+    for name, text in {"us-0": "", "us-1": "error 0.1", "us-2": "error 0.1", "outer": "a warning"}.items():
+        folder.errors(name).write_text(text)
+    workers = [{"learner": f"us-{number}", "region": "us", "merged_share": 0.25} for number in range(4)]
+    print_summary(folder, Summary(status="finished", task="", workers=workers), None)
+    assert f"script's output  {folder.errors('us-1')} and 1 more\n" in capsys.readouterr().out
+
+
 def test_only_an_adapter_gets_the_merge_command(tmp_path):
     folder = RunFolder(tmp_path / "a run")
     assert "merge into base" not in dict(Hints().next_steps(folder, "finished", "hf", Budget(tokens=9)))

@@ -158,6 +158,10 @@ REGIONS = (
 )
 
 
+def test_a_run_that_was_not_validated_before_training_shows_only_its_last_loss(status):
+    assert "validation loss 2.500 nats" in billed(status, None, LossCurve.of([report(1, 2.5, 1, 1)]))[1]
+
+
 def test_the_bill_is_shown_by_region(status):
     _, text = billed(status, Bill(training_seconds=25, regions=REGIONS))
     assert "training time 25 s without the start worker time 2.0 h over all workers (eu 30 s, us 2.0 h)" in text
