@@ -40,7 +40,7 @@ from isles.brokers.store_watch import StoreWatch
 from isles.proto.auth.key_files import KEY_FILES, read_allow_list, read_broker_key
 from isles.proto.auth.proofs import Verifier, is_available
 from isles.proto.config.timeouts import check_times, times_of
-from isles.proto.messages import Error, ErrorCode, pack
+from isles.proto.messages import Error, ErrorCode, pack_for_wire
 from isles.proto.observability.logs import Logger, SilentLogger, identify
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.clock import Clock, SystemClock
@@ -210,11 +210,11 @@ class Broker:
     def _perform(self, instruction: Instruction) -> None:
         match instruction:
             case Send(channel, connection, message, payload):
-                is_sent = self._transport.send(channel, connection, pack(message), payload)
+                is_sent = self._transport.send(channel, connection, pack_for_wire(message), payload)
                 if not is_sent and not self.router.state.sessions.has_left(channel, connection):
                     self._drops.drop()
             case Publish(hint):
-                self._transport.publish(pack(hint))
+                self._transport.publish(pack_for_wire(hint))
             case Log(level, event, fields):
                 getattr(self._logger, level)(event, **fields, **self._log_fields)
             case _:

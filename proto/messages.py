@@ -1,7 +1,7 @@
 """Wire protocol: all message types and their serialisation.
 
-A message is a msgpack array `[tag, {field: value}]`, validated strictly by the frozen model of its tag. Payload bytes
-follow in a separate frame, and only CHUNK has one.
+A message is a msgpack array `[tag, {field: value}]`, validated strictly by the frozen model of its tag. On the wire,
+it may be compressed, unless it is `Versioned`. Payload bytes follow in a separate frame, only on the bulk channel.
 
 All processes of a run have the same release, so messages may change with it. These parts never change, because
 other releases read them: the array, the tags and `release` of `Versioned` messages, the fields that `OtherRelease`
@@ -13,9 +13,10 @@ Golden byte vectors in `tests/conformance` pin all of this. Tags are never reuse
                                   LOWER_BUDGET CHANGE_RATE FINISH RELAY_BEAT OTHER_RELEASE
     broker -> client, control     WELCOME INITIALISED ALIVE GRANT ACCEPTED STORED EXPIRED MERGED REJECTED FENCED
                                   RETRY_AFTER VERSION HEADS LEASED LISTING SETTLED COMMITTED STALE HISTORY
-                                  SHARDS_LEASED STEPS_GRANTED DONE STATUS RELAY_ALIVE ERROR
+                                  SHARDS_LEASED STEPS_GRANTED DONE STATUS RELAY_ALIVE NEW_VERSION HINT ERROR
     relay -> client, control          RECEIPT, and all broker replies
-    both directions, bulk         CHUNK CREDIT; client -> broker also FETCH, broker -> client also ERROR
+    client -> broker, bulk        CHUNK CREDIT FETCH; OFFER and UPLOAD with their whole payload
+    broker -> client, bulk        CHUNK CREDIT; NEW_VERSION with its update's first chunk; immediate replies
     broker -> all clients, events HINT: a lost one costs latency, never correctness
 """
 
@@ -30,6 +31,7 @@ from pydantic_core import CoreSchema, core_schema
 
 from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
 from isles.proto.errors import MessageError, place_of, printable
+from isles.proto.header_compression import HeaderCompression
 from isles.proto.run.budget_cuts import BudgetCuts
 from isles.proto.run.decay import DECAY_CHARACTERS_MAX
 from isles.proto.run.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
@@ -66,6 +68,12 @@ CHUNK_BYTES: Final = 1 << 20
 
 CHUNK_BYTES_MAX: Final = 16 << 20
 """Maximum configurable CHUNK size. A socket buffers a whole chunk per connection."""
+
+BASE_CREDIT_CHUNKS: Final = 4
+"""Credit that a client has without a GRANT, however many others are active. Enough for a short or slow link."""
+
+PUSH_BYTES_MAX: Final = 4 << 20
+"""Largest update that a broker sends unasked. Workers fetch larger ones, as their memory allows."""
 
 HEADER_VALUES_MAX: Final = 1 << 20
 """Maximum values per header, with MAP_VALUES added for each map. The largest LISTING or HISTORY has under 500,000. One
@@ -435,10 +443,13 @@ class SyncCosts(Part):
     """A worker's measurements for automatic synchronisation. 0 means unmeasured."""
 
     round_trip_seconds: CostSeconds = 0.0
+    """The shortest of its recent heartbeats, which excludes the queue of its own payloads."""
     upload_seconds: CostSeconds = 0.0
     """From taking a delta to its acceptance by the home broker, for the slowest fragment."""
     download_seconds: CostSeconds = 0.0
-    """From requesting a version to having built it, for the slowest fragment."""
+    """From the time at which a version could be known to having built it, for the slowest fragment."""
+    round_trips: Annotated[int, Field(ge=1, le=8)] = 1
+    """Round trips that one upload and one download wait for together. See `isles.proto.rules.transfers`."""
     cycle_seconds: CostSeconds = 0.0
     """Time lost to training by synchronising each fragment once."""
     cycle_bytes: Count = 0
@@ -1172,7 +1183,8 @@ class Progress(Message):
     """The highest learning rate that the worker has used or its scheduler declares, before step scaling."""
     scale_max: NotNegative = 0.0
     """The largest factor of step scaling that the worker's rate and optimizer allow. 0 if unknown."""
-    draws: Draws = Draws()
+    draws: Draws | None = None
+    """None if the session's last answered report had the same."""
     is_not_finite: bool = False
     """The worker keeps computing NaN or infinity, so its steps yield no work."""
     checkpoint_error: Text = ""
@@ -1220,6 +1232,8 @@ class Alive(Message):
     """Cause of an outage: no `outer`, too few `learners`, or blocked `transfers`. Empty without an outage."""
     draw_conflict: DrawConflict | None = None
     """If set, the receiver must stop."""
+    sent_at: float = 0.0
+    """The broker's monotonic time in seconds. With that of NEW_VERSION, it gives the time of a download."""
 
 
 class Leave(Message):
@@ -1238,7 +1252,10 @@ class Leave(Message):
 
 
 class Offer(Message):
-    """Worker -> broker: submit a contribution. Retried unchanged until a final reply follows GRANT."""
+    """Worker -> broker: submit a contribution. Retried unchanged until a final reply.
+
+    A small payload comes with the first copy, on the bulk channel. Otherwise its CHUNKs follow a GRANT.
+    """
 
     tag = 10
     contribution: Contribution
@@ -1307,7 +1324,7 @@ class RetryAfter(Message):
 
 
 class Upload(Message):
-    """Client -> broker: upload a blob for a later INIT, COMMIT or CHECKPOINT. Answered by GRANT, then STORED."""
+    """Client -> broker: upload a blob for a later INIT, COMMIT or CHECKPOINT, as with OFFER. Answered by STORED."""
 
     tag = 18
     blob: BlobRef
@@ -1370,6 +1387,18 @@ class AskVersion(Message):
     base_version: Version | None = None
 
 
+class SyncChoices(Part):
+    """What workers follow of a version's merge record. The record itself grows with the number of workers."""
+
+    interval_steps: Annotated[int, Field(ge=0, le=INTERVAL_STEPS_MAX)] = 0
+    interval_limit: Annotated[str, Field(max_length=16)] = ""
+    codec: Annotated[str, Field(max_length=16)] = ""
+    merge_rule: Annotated[str, Field(max_length=32)] = ""
+    """All four as in the record."""
+    decay_lengthening: NotNegative = 1.0
+    """How many times the outer step applies a weight decay that is not reported."""
+
+
 class VersionReply(Message):
     """Broker -> worker: the update chain and the worker's contribution status (`row`), read in one transaction.
 
@@ -1383,6 +1412,35 @@ class VersionReply(Message):
     snapshot: VersionInfo | None = None
     """Checkpointed version to start from. None means the base version."""
     row: Row | None = None
+    choices: SyncChoices = SyncChoices()
+    """Of the head, which comes without its merge record."""
+
+
+class NewVersion(VersionReply):
+    """Broker -> worker or relay, unasked: a version that was just committed, with its one update.
+
+    On the bulk channel, the update's first chunk follows. The rest comes as after a FETCH with the ID `transfer`.
+    """
+
+    tag = 68
+    updates: Annotated[tuple[BlobRef, ...], Field(min_length=1, max_length=1, fail_fast=True)]
+    sent_at: float = 0.0
+    """The broker's monotonic time of the commit, in seconds."""
+    run_state: RunState | None = None
+    """Set during a cooldown. Its budget moves, and the version may exceed the one that the worker knows."""
+    recipients: Annotated[dict[Token, Row | None], Field(max_length=LEARNERS_MAX)] = {}
+    """For a relay: the sessions to pass it on to, each with its `row`."""
+    is_at_relay: bool = False
+    """From a relay: the update was pushed to it, so a FETCH does not cross the long link."""
+
+    @property
+    def transfer(self) -> int:
+        return pushed_transfer(self.updates[0].digest)
+
+
+def pushed_transfer(digest: str) -> int:
+    """Return the ID of a pushed download. No client counts that far, and a restarted broker chooses the same."""
+    return 1 << 48 | int(digest[:12], 16)
 
 
 class AskHeads(Message):
@@ -1854,11 +1912,17 @@ class RelayAlive(Message):
 
 
 class Hint(Message):
-    """Broker -> all clients, events channel: a best-effort notification. Interested clients request the details.
+    """Broker -> clients: a best-effort notification. Interested clients request the details.
 
-    contribution: a contribution to `fragment` is pending on head `version` (a sync request for workers)
+    To outers, on the control channel and with a `seq` of 0:
+
+    contribution: a contribution to `fragment` is pending
     version: `version` is the new head of `fragment`
-    settled: a contribution to `fragment` was rejected
+
+    To all clients, on the events channel:
+
+    request: `learner` has opened a round of `fragment` on head `version`, so the other workers should contribute
+    settled: a contribution of `learner` to `fragment` was rejected
     initialised: the run record was created
     report: a metric was reported
     beat: keepalive, sent every few seconds so that gaps in `seq` are detected
@@ -1867,7 +1931,7 @@ class Hint(Message):
     tag = 60
     broker_incarnation: Token
     seq: Count
-    kind: Literal["contribution", "version", "settled", "initialised", "report", "beat"]
+    kind: Literal["contribution", "version", "request", "settled", "initialised", "report", "beat"]
     fragment: FragmentId = 0
     version: Version = 0
     learner: Annotated[str, Field(max_length=64)] = ""
@@ -1913,7 +1977,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Hello, Welcome, Init, Initialised, Progress, Alive, Leave,
         Offer, Grant, Accepted, Expired, Merged, Rejected, Fenced, RetryAfter, Upload, Stored,
         Chunk, Credit, Fetch,
-        AskVersion, VersionReply, AskHeads, Heads, AskHistory, History,
+        AskVersion, VersionReply, NewVersion, AskHeads, Heads, AskHistory, History,
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
         Shards, ShardsLeased, AskSteps, StepsGranted,
         Report, Done, AskStatus, Status, Pardon, RaiseBudget, ChangeRate,
@@ -1934,8 +1998,26 @@ def pack(message: Message) -> bytes:
     return packed
 
 
+def pack_for_wire(message: Message) -> bytes:
+    """Serialise a header for a process of this release, or for any if it is `Versioned`. Never store the result."""
+    header = pack(message)
+    return header if isinstance(message, Versioned) else _COMPRESSION.compress(header)
+
+
+_FREQUENT: Final[tuple[type[Part], ...]] = (
+    Heads, Head, LearnerInfo, Listing, Commit, MergeRecord, MergeInput, LearnerStats, AskSteps, StepsGranted, Shards,
+    Alive, Workload, RunState, Scaling, Progress, LearnerReport, SyncCosts, Timing, Hint, Credit, Fetch,
+    NewVersion, VersionInfo, SyncChoices, Row, Offer, Contribution, BlobRef,
+)  # fmt: skip
+_COMPRESSION: Final = HeaderCompression(
+    b"".join(map(msgpack.packb, dict.fromkeys(name for part in _FREQUENT for name in part.model_fields)))
+)
+"""Its dictionary has the field names of the messages of each round and heartbeat."""
+
+
 def unpack(header: bytes | memoryview) -> Message:
-    """Parse and validate a message header. Raises MessageError for any invalid input."""
+    """Parse and validate a message header, in either form. Raises MessageError for any invalid input."""
+    header = _COMPRESSION.expand(header)
     if len(header) > HEADER_BYTES_MAX:
         raise MessageError(f"a header of {len(header)} bytes is over the limit of {HEADER_BYTES_MAX}")
     tally = _ValueCounter()

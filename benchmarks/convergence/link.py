@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal
 
-from isles.proto.rules.automatic import CODECS, TRANSFER_ROUND_TRIPS
+from isles.proto.rules.automatic import CODECS
 from isles.proto.rules.sizing import bits_of
 from isles.workers.learner.sync.costs import CostMeter
 
@@ -21,7 +21,7 @@ class Link:
         self.free_at = {"upload": 0.0, "download": 0.0}
         """When each queue is empty. Learners that share a link share this object."""
         self.meter = CostMeter(sizes, shares_cpu=False)
-        self.meter.add("round_trip", latency * step_seconds / TRANSFER_ROUND_TRIPS)
+        self.meter.round_trips.add(0.0, 2 * latency * step_seconds)
 
     def carry(self, direction: Direction, now: float, fragment: int, codec: str) -> float:
         """Queue a payload, measure it at once, and return when it has arrived."""
@@ -36,7 +36,10 @@ class Link:
         return self.free_at[direction]
 
     def measure(self, end: float, direction: Direction, start: float, fragment: int, codec: str) -> None:
-        self.meter.start(direction, start * self._unit, fragment)
+        """Time an upload until its acceptance is back, and a download from when its first byte could arrive."""
+        is_upload = direction == "upload"
+        start, end = (start, end + self._latency) if is_upload else (start + self._latency, end)
+        self.meter.start(direction, start * self._unit, fragment, num_round_trips=int(is_upload))
         self.meter.stop(direction, end * self._unit, fragment)
         self.meter.add(
             "bytes_up" if direction == "upload" else "bytes_down", self._num_bytes(fragment, codec), fragment

@@ -55,7 +55,7 @@ class SharedLinkSimulator(Simulator):
 
     def report(self, now: float, learner: Learner) -> None:
         assert learner.link is not None
-        self.at(now + learner.latency / 2, self.on_report, learner, learner.link.meter.report())
+        self.at(now + learner.latency, self.on_report, learner, learner.link.meter.report())
 
     def on_report(self, now: float, learner: Learner, costs: SyncCosts) -> None:
         learner.costs = costs

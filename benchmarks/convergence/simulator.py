@@ -48,7 +48,8 @@ from isles.proto.messages import (
     Timing,
     VersionInfo,
 )
-from isles.proto.rules.automatic import TRANSFER_ROUND_TRIPS, WHITENED, effective_learners
+from isles.proto.rules.automatic import WHITENED, effective_learners
+from isles.proto.rules.choices import decay_lengthening
 from isles.proto.rules.round_plan import (
     Review,
     RoundPlan,
@@ -66,7 +67,7 @@ from isles.proto.run.record import Budget, Features, SyncSettings
 from isles.workers.learner.checks.batch_watch import BatchWatch
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
-from isles.workers.learner.sync.decay import Decay, add_steps, decay_lengthening, report_of, subtract
+from isles.workers.learner.sync.decay import Decay, add_steps, report_of, subtract
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.due import due_fragments, room_for_rounds
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
@@ -97,7 +98,7 @@ class RoundTime:
     """The time of a round in inner steps of an average learner. The production rules get it as their measurements."""
 
     link_steps: float = 1.0
-    """An upload and a download. Every message takes half of it."""
+    """One round trip, in which a delta goes up and a version comes down. A round's opener waits for two."""
     outer_steps: float = 0.0
     """A whitened version of every fragment. The outer makes one at a time."""
     step_seconds: float = 1.0
@@ -113,8 +114,8 @@ class RoundTime:
 
     @property
     def costs(self) -> SyncCosts:
-        seconds = self.latency * self.step_seconds
-        return SyncCosts(round_trip_seconds=2 * seconds, upload_seconds=seconds, download_seconds=seconds)
+        seconds = self.link_steps * self.step_seconds
+        return SyncCosts(round_trip_seconds=seconds, upload_seconds=seconds)
 
 
 ONE_STEP: Final = RoundTime()
@@ -335,7 +336,6 @@ class Simulator:
         if self.machines:
             latency = self.machines[number].link_steps / 2
             costs = RoundTime(2 * latency, 0, self.round_time.step_seconds).costs
-            costs = costs.changed(round_trip_seconds=costs.upload_seconds / TRANSFER_ROUND_TRIPS)
         link, unit = None, self.round_time.step_seconds
         if model_steps := self.round_time.model_steps:
             link = Link(self.load.merges.sizes, latency=latency, model_steps=model_steps, step_seconds=unit)

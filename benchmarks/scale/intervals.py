@@ -23,8 +23,9 @@ from isles.ops.planning.capacity.model import GIGA, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.rounds.automatic import CodecRule, IntervalRule
 from isles.outer.rounds.load import CORES_PER_MERGE, OuterLoad, unhindered_merges
-from isles.proto.rules.automatic import CODECS, INTERVAL_MIN, TRANSFER_ROUND_TRIPS
+from isles.proto.rules.automatic import CODECS, INTERVAL_MIN
 from isles.proto.rules.sizing import bits_of, choose_num_fragments
+from isles.proto.rules.transfers import transfer_round_trips
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.costs import CostMeter, Measure
@@ -83,7 +84,7 @@ class VirtualRun:
         self._load = OuterLoad(sizes, num_merges)
         self._load.leased.update(range(len(sizes)))
         self._costs = CostMeter(sizes, shares_cpu=False)
-        self._costs.add("round_trip", self.plan.round_trip_seconds)
+        self._costs.round_trips.add(0.0, self.plan.round_trip_seconds)
         self._free_at = {"upload": [0.0], "merge": [0.0] * num_merges, "download": [0.0]}
         self._now = 0.0
         self._numbers = count()
@@ -124,8 +125,9 @@ class VirtualRun:
 
     def _transfer(self, direction: Measure, size: Measure, fragment: int) -> Process:
         plan, billions, bits = self.plan, self._sizes[fragment] / GIGA, bits_of(self._codec)
-        self._costs.start(direction, self._now, fragment)
-        yield self._now + TRANSFER_ROUND_TRIPS * plan.round_trip_seconds
+        num_round_trips = transfer_round_trips(self._sizes[fragment] * bits / 8)[direction == "download"]
+        self._costs.start(direction, self._now, fragment, num_round_trips=num_round_trips)
+        yield self._now + num_round_trips * plan.round_trip_seconds
         seconds = billions * (bits / site_gbit(plan, plan.up_gbit, plan.sites) + plan.rates.learner / 2)
         yield self._occupy(direction, seconds)
         self._costs.stop(direction, self._now, fragment)

@@ -17,7 +17,7 @@ import zmq
 
 from isles.proto.auth.owner_key import owner_key
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
-from isles.proto.client.protocol import Answered, Notified, Welcomed
+from isles.proto.client.protocol import Announced, Answered, Welcomed
 from isles.proto.messages import Channel, Hello, Message, Progress
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
@@ -189,9 +189,9 @@ class LearnerPool:
 
 
 def announced_version(event: ClientEvent) -> tuple[int, int] | None:
-    """Return the fragment and version that a notification announces, if any."""
-    if isinstance(event, Notified) and event.hint.kind == "version":
-        return event.hint.fragment, event.hint.version
+    """Return the fragment and version that an event announces, if any."""
+    if isinstance(event, Announced):
+        return event.version.head.fragment, event.version.head.version
     return None
 
 

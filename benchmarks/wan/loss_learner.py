@@ -31,8 +31,9 @@ from benchmarks.wan.loss_job import MARKS, TORCHFT, Job, Result
 from benchmarks.wan.run import BROKER
 from benchmarks.wan.streaming import StreamingDiLoCo
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.proto.rules.automatic import CODECS, TRANSFER_ROUND_TRIPS
+from isles.proto.rules.automatic import CODECS
 from isles.proto.rules.sizing import bits_of, choose_num_fragments
+from isles.proto.rules.transfers import MESSAGE_BYTES
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.learner.sync import costs
@@ -239,10 +240,12 @@ def simulate(job: Job) -> Result:
     """Train isles on the virtual clock. All learners but one share the broker's link."""
     task, sync = make_task(job), sync_of(job)
     sizes = [one.numel() for one in task.build_model(job.seed).parameters()]
-    transfer_seconds = (job.learners - 1) * sum(sizes) * bits_of(CODECS[0]) / job.shape.bits_per_second
+    num_fragments = choose_num_fragments(sizes, sync)
+    bits = sum(sizes) * bits_of(CODECS[0]) + 8 * MESSAGE_BYTES * num_fragments
+    transfer_seconds = (job.learners - 1) * bits / job.shape.bits_per_second
     simulator = Simulator(
         task,
-        sync.with_fallbacks({"num_fragments": choose_num_fragments(sizes, sync)}),
+        sync.with_fallbacks({"num_fragments": num_fragments}),
         num_learners=job.learners,
         num_steps=job.steps,
         seed=job.seed,
@@ -250,7 +253,7 @@ def simulate(job: Job) -> Result:
         features=features_of(FIXED if job.preset else ISLES),
         shards_each=NUM_SHARDS // job.learners,
         round_time=RoundTime(
-            link_steps=2 * TRANSFER_ROUND_TRIPS * job.shape.round_trip_seconds / job.pace_seconds,
+            link_steps=job.shape.round_trip_seconds / job.pace_seconds,
             step_seconds=job.pace_seconds,
             model_steps=transfer_seconds / job.pace_seconds,
         ),

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from isles.proto.auth.keys import AllowList
-from isles.proto.messages import BlobRef, Channel, Hint, Message
+from isles.proto.messages import BlobRef, Channel, Hint, Message, Offer, Upload
 from isles.proto.runtime.dataclass import value
 
 Bytes = bytes | memoryview
@@ -23,6 +23,10 @@ class MessageArrived:
     payload: Bytes | None = None
     key: str = ""
     """The sender's authenticated public key (Z85); empty on a broker without keys."""
+
+    def is_on(self, channel: Channel) -> bool:
+        """Return whether the message came on its usual channel, or else is a request that brings its payload."""
+        return self.channel is channel or (self.payload is not None and isinstance(self.message, Offer | Upload))
 
 
 @value

@@ -8,7 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 
 from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.config.traits import Flag
-from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, SHARDS_MAX, Limits, Role
+from isles.proto.messages import BASE_CREDIT_CHUNKS, COUNT_MAX, LEARNERS_MAX, SHARDS_MAX, Limits, Role
 from isles.proto.rules.sizing import STATE_PARTS, ModelSize, blob_bytes_bound
 from isles.proto.run.sites import BY_EXAMPLES, parse_site_weights
 
@@ -18,8 +18,6 @@ Bytes = Annotated[int, Field(ge=1, lt=2**53)]
 VERSIONS_KEPT_MIN: Final = 2
 """Lets a learner that is slightly behind fetch one update instead of the full state."""
 
-BASE_CREDIT_CHUNKS: Final = 4
-"""Credit that a transfer gets however many clients are active. Enough for a short or slow link."""
 
 BLOB_BYTES: Final = 4 << 30
 UNUSED_BYTES: Final = 64 << 30

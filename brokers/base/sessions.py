@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from isles.proto.messages import AskHeads, Channel, Hello, Role, Shards, StepsGranted
+from isles.proto.messages import AskHeads, Channel, Draws, Hello, Role, Shards, StepsGranted
 
 
 class Owner(NamedTuple):
@@ -44,7 +44,11 @@ class Session:
     """Whether the worker only came for its ID."""
     connections: dict[Channel, bytes] = field(default_factory=dict)
     """Latest connection on each channel. Relayed messages do not update it."""
+    relay_connection: bytes = b""
+    """The relay's control connection, on which the last relayed message came."""
     has_left: bool = False
+    draws: Draws = field(default_factory=Draws)
+    """From the last PROGRESS that had them."""
     last_shards: Shards | None = None
     """Its last SHARDS request that stated a shard count."""
     last_steps: tuple[int, StepsGranted] | None = None
@@ -84,7 +88,7 @@ class Sessions:
             self._by_token[token] = self._by_identity[identity] = session
         session.heard_at, session.has_left, session.public, session.via = now, False, public, via
         session.is_id_request = hello.is_id_request
-        session.connections = {Channel.CONTROL: connection}
+        session.connections, session.relay_connection = {Channel.CONTROL: connection}, connection
         return session, is_new
 
     def adopt(
@@ -121,7 +125,9 @@ class Sessions:
     ) -> None:
         """Record activity in a session and, unless the message was relayed, its key and connection."""
         session.heard_at, session.rejoin = now, ""
-        if not is_relayed:
+        if is_relayed:
+            session.relay_connection = connection
+        else:
             session.public, session.via = public, ""
             session.connections[channel] = connection
 

@@ -422,4 +422,9 @@ def rows_of(index: Index, learner: str) -> tuple[Row, ...]:
 def own_row(index: Index, learner: str, fragment: int) -> Row | None:
     """Return a learner's contribution status for a VERSION reply, consistent with that reply's head."""
     row = index.row(learner, fragment)
-    return None if row is None else row.shown()
+    return None if row is None else brief(row.shown())
+
+
+def brief(row: Row) -> Row:
+    """Return a status without the counts, which a learner reads only when it joins."""
+    return row.changed(cursor={}, tokens=0)

@@ -3,6 +3,7 @@
     control requests   are proxied to the home broker (proxy.py)
     uploads            are stored, then forwarded even if the sender has gone (upload_handlers.py, forwarding.py)
     downloads          are fetched once and served from the cache (fetch_handlers.py)
+    new versions       are passed on to each worker, and a pushed update goes into the cache (fetch_handlers.py)
     notifications      are republished unchanged
 
 A relay is a broker to its region and a client to its home broker, with the same protocol on both sides.
@@ -46,7 +47,7 @@ from isles.brokers.relay.proxy import PROXIED_REQUESTS_FROM, ProxiedRequest
 from isles.brokers.relay.state import FETCHED_FROM, RelayState, StoredState
 from isles.brokers.relay.upstream import LinkEvent
 from isles.proto.auth.keys import AllowList
-from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Refused, Welcomed
+from isles.proto.client.protocol import Announced, Answered, Fetched, FetchFailed, Notified, Refused, Welcomed
 from isles.proto.messages import (
     AskStatus,
     Channel,
@@ -174,9 +175,9 @@ class Relay:
             return [*refuse(arrival, error)]
         state.sessions.touch(session, arrival.channel, arrival.connection, state.now, arrival.key)
         match arrival.channel, message:
-            case Channel.CONTROL, Offer():
+            case _, Offer() if arrival.is_on(Channel.CONTROL):
                 return upload_handlers.handle_offer(state, session, arrival, message)
-            case Channel.CONTROL, Upload():
+            case _, Upload() if arrival.is_on(Channel.CONTROL):
                 return upload_handlers.handle_upload(state, session, arrival, message)
             case Channel.CONTROL, _:
                 return self._proxy_request(arrival, session.key_name)
@@ -223,8 +224,7 @@ class Relay:
             self.heartbeats.logs.note_run(is_private=message.run_record.has_private_data)
         if event.channel is Channel.CONTROL and message.request >= PROXIED_REQUESTS_FROM:
             return [*instructions, *self._proxy_reply(event)]
-        if isinstance(message, Chunk):
-            state.links.note_chunk(event.payload)
+        state.links.note_chunk(event.payload)
         answered = state.links.clients[event.link].handle(message, state.now, event.payload)
         sent, events = state.links.split(event.link, answered)
         return [*instructions, *sent, *self._handle_link_events(event.link, events)]
@@ -272,6 +272,8 @@ class Relay:
         match event:
             case Notified(hint):
                 return [Publish(hint)] if link == 0 else []
+            case Announced():
+                return fetch_handlers.handle_announced(state, link, event)
             case Welcomed(welcome):
                 state.outbox.note_home(welcome.broker_incarnation)
                 state.links.note_store(welcome.store)

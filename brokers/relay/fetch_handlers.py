@@ -17,8 +17,8 @@ from isles.brokers.relay.events import Instruction
 from isles.brokers.relay.pending_fetches import PendingFetch
 from isles.brokers.relay.state import RelayState
 from isles.brokers.transfer.uploads import DISK_FULL_RETRY_SECONDS
-from isles.proto.client.protocol import Fetched, FetchFailed
-from isles.proto.messages import BlobRef, Channel, Chunk, Credit, Error, Fetch, Message, RetryAfter
+from isles.proto.client.protocol import Announced, Fetched, FetchFailed
+from isles.proto.messages import BlobRef, Channel, Credit, Error, Fetch, Message, RetryAfter
 
 
 def handle_fetch(state: RelayState, session: Session, arrival: MessageArrived, message: Fetch) -> list[Instruction]:
@@ -59,6 +59,19 @@ def fetch_next(state: RelayState) -> list[Instruction]:
         assert not events
         instructions += sent
     return instructions
+
+
+def handle_announced(state: RelayState, link: int, event: Announced) -> list[Instruction]:
+    """Pass a new version on to its recipients, which then fetch its update here."""
+    version = event.version
+    passed = version.changed(recipients={}, is_at_relay=event.is_pushed)
+    if event.is_pushed:
+        state.fetches.adopt(version.updates[0], link)
+    return [
+        instruction
+        for token, row in version.recipients.items()
+        for instruction in state.send_to(token, Channel.CONTROL, passed.changed(row=row))
+    ]
 
 
 def handle_fetched(state: RelayState, event: Fetched) -> list[Instruction]:
@@ -126,8 +139,7 @@ def chunk_read(state: RelayState, event: ChunkRead) -> list[Instruction]:
     download = state.downloads.disk_is_done(event.download, len(event.payload), state.now)
     if download is None or state.sessions.get(download.session) is None:
         return [*state.downloads.serve()]
-    chunk = Chunk(transfer=download.transfer, offset=event.offset)
-    return state.send_to(download.session, Channel.BULK, chunk, event.payload)
+    return state.send_to(download.session, Channel.BULK, download.header(event.offset), event.payload)
 
 
 def read_failed(state: RelayState, event: ReadFailed) -> list[Instruction]:

@@ -59,6 +59,12 @@ class PendingFetches:
         self._num_asked[session] += (session, fetch.transfer) not in pending.requesters
         pending.requesters[session, fetch.transfer] = fetch
 
+    def adopt(self, blob: BlobRef, link: int) -> None:
+        """Register a download that the home broker has begun on a link, so that requests for the blob wait for it."""
+        pending = self._pending.setdefault((blob.digest, blob.size_bytes), PendingFetch(blob))
+        if pending.stage == "queued":
+            pending.stage, pending.link = "fetching", link
+
     def num_asked(self, session: str) -> int:
         """Count a session's waiting FETCH requests."""
         return self._num_asked[session]
@@ -89,7 +95,7 @@ class PendingFetches:
     def fetched(self, blob: BlobRef) -> PendingFetch | None:
         """Move a downloaded blob to the `writing` stage and assign its transfer number."""
         pending = self._pending.get((blob.digest, blob.size_bytes))
-        if pending is None:
+        if pending is None or pending.stage == "writing":  # it was also pushed
             return None
         self._num_written += 1
         pending.stage, pending.transfer = "writing", self.first_transfer + self._num_written
@@ -104,7 +110,7 @@ class PendingFetches:
     def failed(self, blob: BlobRef) -> PendingFetch | None:
         """Remove and return a fetch that failed upstream."""
         pending = self._pending.get((blob.digest, blob.size_bytes))
-        return None if pending is None else self._end(pending)
+        return None if pending is None or pending.stage == "writing" else self._end(pending)
 
     def _end(self, pending: PendingFetch) -> PendingFetch:
         del self._pending[pending.blob.digest, pending.blob.size_bytes]

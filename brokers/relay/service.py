@@ -38,7 +38,7 @@ from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.client.sender import Sender
 from isles.proto.config.timeouts import check_times, times_of
 from isles.proto.errors import ConfigError, MessageError, refusal_error
-from isles.proto.messages import Welcome, pack, unpack
+from isles.proto.messages import Welcome, pack_for_wire, unpack
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock, SystemClock
@@ -235,13 +235,13 @@ class RelayProcess:
     def _perform(self, instruction: Instruction) -> None:
         match instruction:
             case Send(channel, connection, message, payload):
-                is_sent = self._transport.send(channel, connection, pack(message), payload)
+                is_sent = self._transport.send(channel, connection, pack_for_wire(message), payload)
                 if not is_sent and not self._core.state.sessions.has_left(channel, connection):
                     self._drops.drop()
             case SendUp(link):
                 self._links[link].submit(instruction)
             case Publish(hint):
-                self._transport.publish(pack(hint))
+                self._transport.publish(pack_for_wire(hint))
             case Log(level, event, fields):
                 self._log_at[level](event, **fields)
             case KeepKeys(alive):

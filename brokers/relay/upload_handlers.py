@@ -14,7 +14,7 @@ from isles.proto.messages import BlobRef, Channel, Chunk, Contribution, Error, O
 
 
 def handle_offer(state: RelayState, session: Session, arrival: MessageArrived, message: Offer) -> list[Instruction]:
-    """Handle OFFER: reply with GRANT if the payload is missing. The home broker decides on acceptance later."""
+    """Handle OFFER: take or grant the payload if it is missing. The home broker decides on acceptance later."""
     contribution = message.contribution
     name = contribution.id
     if (session.role, name.learner, name.incarnation) != ("worker", session.id, session.incarnation):
@@ -24,7 +24,7 @@ def handle_offer(state: RelayState, session: Session, arrival: MessageArrived, m
         text = f"{session.owner} has made {state.offers.per_minute_max} offers in a minute (offers_per_minute_max)"
         return [*reply(arrival, RetryAfter(seconds=seconds, reason=text))]
     entry = state.outbox.find(name)
-    upload = state.uploads.find_contribution(session.owner, contribution.blob, name.learner)
+    upload = state.uploads.find(session.owner, contribution.blob, arrival, name.learner)
     is_in_flight = upload is not None and upload.contribution is not None and upload.contribution.id == name
     if (entry is not None and entry.blob != contribution.blob) or (
         not is_in_flight and state.uploads.has_conflict(name, contribution.blob)
@@ -38,7 +38,7 @@ def handle_offer(state: RelayState, session: Session, arrival: MessageArrived, m
         return [*reply(arrival, answer)]
     if upload is not None and is_in_flight:
         state.offered[upload.transfer] = message
-        return [*reply(arrival, state.uploads.grant(upload, session, message.request, state.now))]
+        return [*state.uploads.admit(upload, session, arrival, state.now, is_reply_late=True)]
     return _open_upload(state, session, arrival, message)
 
 
@@ -55,7 +55,7 @@ def _receipt(state: RelayState, entry: OutboxEntry) -> list[Instruction]:
 
 
 def handle_upload(state: RelayState, session: Session, arrival: MessageArrived, message: Upload) -> list[Instruction]:
-    """Handle UPLOAD: reply with GRANT if the blob is missing. STORED follows once the home broker has it."""
+    """Handle UPLOAD: take or grant the blob if it is missing. STORED follows once the home broker has it."""
     blob = message.blob
     entry = state.outbox.find(blob.digest)
     if entry is None and state.cache.use(blob.digest) == blob:
@@ -63,9 +63,9 @@ def handle_upload(state: RelayState, session: Session, arrival: MessageArrived, 
     if entry is not None and entry.blob == blob:
         entry.requesters[requester_of(session)] = message.request
         return [*_progress(state, arrival), *forward(state)]
-    upload = state.uploads.find(session.owner, blob)
+    upload = state.uploads.find(session.owner, blob, arrival)
     if upload is not None:
-        return [*reply(arrival, state.uploads.grant(upload, session, message.request, state.now))]
+        return [*state.uploads.admit(upload, session, arrival, state.now, is_reply_late=True)]
     return _open_upload(state, session, arrival, message)
 
 
@@ -91,7 +91,7 @@ def _open_upload(
     upload = state.uploads.open(session, blob, contribution, state.now)
     if isinstance(message, Offer):
         state.offered[upload.transfer] = message
-    return [*reply(arrival, state.uploads.grant(upload, session, message.request, state.now))]
+    return [*state.uploads.admit(upload, session, arrival, state.now, is_reply_late=True)]
 
 
 def _usage(state: RelayState, message: Offer | Upload) -> tuple[int, int, str]:

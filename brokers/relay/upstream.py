@@ -13,11 +13,21 @@ from dataclasses import dataclass, field
 from isles.brokers.base.events import Bytes
 from isles.brokers.relay.events import Instruction, SendUp
 from isles.proto.client import protocol
-from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Notified, Refused, Send, Welcomed
-from isles.proto.messages import BlobRef, Chunk, Hello
+from isles.proto.client.protocol import (
+    Announced,
+    Answered,
+    Client,
+    Fetched,
+    FetchFailed,
+    Notified,
+    Refused,
+    Send,
+    Welcomed,
+)
+from isles.proto.messages import BlobRef, Hello
 from isles.proto.run.ids import NAME_LENGTH_MAX, Name, Token
 
-LinkEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Refused
+LinkEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Announced | Refused
 
 
 @dataclass
@@ -42,7 +52,7 @@ class Links:
                 events.append(instruction)
                 continue
             payload = instruction.payload
-            if isinstance(instruction.message, Chunk) and payload is not None:
+            if payload is not None:
                 self.bytes_up += len(payload)
             instructions.append(SendUp(link, instruction.channel, instruction.message, payload))
         return instructions, events

@@ -13,7 +13,6 @@ from isles.brokers.base.sessions import Session
 from isles.brokers.routing.state import State
 from isles.proto.messages import (
     Channel,
-    Chunk,
     Credit,
     Error,
     Fetch,
@@ -48,8 +47,7 @@ def chunk_read(state: State, event: ChunkRead) -> list[Instruction]:
         return state.downloads.serve()
     if session.role in ("worker", "evaluator", "relay"):
         state.bytes_down += len(event.payload)
-    chunk = Chunk(transfer=download.transfer, offset=event.offset)
-    return state.send(download.session, Channel.BULK, chunk, event.payload)
+    return state.send(download.session, Channel.BULK, download.header(event.offset), event.payload)
 
 
 def read_failed(state: State, event: ReadFailed) -> list[Instruction]:

@@ -275,7 +275,8 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         ended += state.privacy.hear(session.id, message.privacy, is_drained=message.is_drained)
     draw_conflict = None
     if session.role == "worker" and not session.has_left:
-        draw_conflict, logs = state.draws.record(session.id, message.draws, lambda: membership.live)
+        session.draws = message.draws or session.draws
+        draw_conflict, logs = state.draws.record(session.id, session.draws, lambda: membership.live)
         ended += logs
     ended += state.review_ending() if message.is_drained else []
     ended += renew_plan(state) if is_plan_due else []
@@ -295,6 +296,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         outage_steps=0 if state.ending.is_finished else membership.plan.outage_steps.get(session.id),
         outage="transfers" if session.id in membership.blocked else membership.outage,
         draw_conflict=draw_conflict,
+        sent_at=state.now,
     )
     return [*reply(arrival, alive), *moved, *ended]
 

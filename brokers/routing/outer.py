@@ -10,6 +10,7 @@ from isles.brokers.base.replies import log, named, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.migration import take_migration_log
+from isles.brokers.routing.announce import announce_version, tell_outers
 from isles.brokers.routing.fleet import renew_plan
 from isles.brokers.routing.quarantine import record_rejections
 from isles.brokers.routing.state import BYTES_PER_VALUE_MAX, State
@@ -98,6 +99,7 @@ def handle_settle(state: State, session: Session, arrival: MessageArrived, messa
     rejected = ledger.settle(state.index, message)
     for row in rejected:
         state.membership.work.reject(row.id.learner, message.fragment)
+        state.sync_requests.pop(message.fragment, None)  # the round may begin again
     hints = [state.hint("settled", fragment=message.fragment, learner=row.id.learner) for row in rejected]
     logs = [log("warning", "contribution.rejected", **named(row.id), reason=row.reason) for row in rejected]
     quarantines = record_rejections(state, rejected, message)
@@ -161,8 +163,9 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
         state.membership.live,
     )
     warned += state.alerts.record_fragments(state.ending.heads[: state.record.sync.num_fragments], state.unix)
-    hint = state.hint("version", fragment=answer.fragment, version=answer.version)
-    return [*reply(arrival, answer), hint, logged, *warned, *state.review_ending()]
+    ended = state.review_ending()
+    told = [*tell_outers(state, "version", **where), *(announce_version(state, head) if head else ())]
+    return [*reply(arrival, answer), *told, logged, *warned, *ended]
 
 
 def handle_checkpoint(

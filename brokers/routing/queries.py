@@ -38,6 +38,7 @@ from isles.proto.messages import (
     VersionReply,
 )
 from isles.proto.observability.validation import EVALUATOR
+from isles.proto.rules.choices import choices_of
 
 HISTORY_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
 """Size limit for the versions in one HISTORY reply. Extra requests are cheap; a large reply blocks the broker."""
@@ -56,12 +57,13 @@ def handle_ask_version(
     answer = retention.version_reply(state.index, message.fragment, message.base_version, row, state.damaged)
     if isinstance(answer, VersionReply):
         answer = state.chains.pin(session.token, message.base_version, answer, state.damaged, state.now)
+        answer = answer.changed(head=answer.head.changed(recipe=None), choices=choices_of(answer.head.recipe))
     return respond(arrival, answer)
 
 
 def handle_ask_heads(state: State, session: Session, arrival: MessageArrived, message: AskHeads) -> list[Instruction]:
     """Handle ASK_HEADS: return all heads and the requester's contribution statuses."""
-    rows = ledger.rows_of(state.index, session.id) if session.role == "worker" else ()
+    rows = tuple(map(ledger.brief, ledger.rows_of(state.index, session.id))) if session.role == "worker" else ()
     heads = retention.heads(state.index)
     state.is_best_kept |= message.keeps_best and session.role == "evaluator"
     answer = Heads(

@@ -267,7 +267,7 @@ class Router:
             session, arrival.channel, arrival.connection, state.now, arrival.key, is_relayed=is_relayed
         )
         handler = HANDLERS.get(kind)
-        if handler is None or handler.channel is not arrival.channel or session.role not in handler.roles:
+        if handler is None or not arrival.is_on(handler.channel) or session.role not in handler.roles:
             text = f"{session.role} {session.id} may not send {kind.__name__} on the {arrival.channel} channel"
             return refuse(arrival, Error(code="bad-message", text=text))
         if ledger.is_retired(state.index, session.role, session.id, session.incarnation):

@@ -47,7 +47,7 @@ BYTES_PER_VALUE_MAX: Final = 8
 CONTRIBUTION_BYTES_MIN: Final = 16 << 20
 """Size allowed for any contribution, however small its fragment. One maximum-size chunk is cheap to accept."""
 
-NotificationKind = Literal["contribution", "version", "settled", "initialised", "report", "beat"]
+NotificationKind = Literal["request", "settled", "initialised", "report", "beat"]
 
 
 @dataclass
@@ -76,6 +76,8 @@ class State:
     """
     unused: UnusedBlobs = field(default_factory=UnusedBlobs)
     """The same blobs, by the key name that uploaded them to this process."""
+    sync_requests: dict[int, tuple[int, float]] = field(default_factory=dict)
+    """Fragment -> the head version and the time of its last sync request."""
     chains: PinnedChains = field(default_factory=PinnedChains)
     access: AccessControl = field(default_factory=AccessControl)
     refusals: Refusals = field(default_factory=Refusals)

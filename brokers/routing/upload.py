@@ -12,10 +12,12 @@ from isles.brokers.base.events import (
 from isles.brokers.base.replies import log, named, refusal_log, refuse, reply, respond
 from isles.brokers.base.sessions import Owner, Session
 from isles.brokers.core import ledger
+from isles.brokers.routing.announce import request_sync, tell_outers
 from isles.brokers.routing.budget import count_accepted_work
 from isles.brokers.routing.relay import for_offerer, offer_error
 from isles.brokers.routing.state import State
 from isles.brokers.transfer.uploads import DISK_FULL_RETRY_SECONDS
+from isles.brokers.transfer.uploads import Upload as OpenUpload
 from isles.proto.messages import (
     ROLLBACK_REASON,
     Accepted,
@@ -35,7 +37,7 @@ from isles.proto.run.ids import ContributionId
 
 
 def handle_offer(state: State, session: Session, arrival: MessageArrived, message: Offer) -> list[Instruction]:
-    """Handle OFFER: reply with GRANT if the payload is needed, or else with the ledger's result."""
+    """Handle OFFER: take or grant the payload if it is needed, or else reply with the ledger's result."""
     _follow_model(state)
     contribution = message.contribution
     name = contribution.id
@@ -45,10 +47,9 @@ def handle_offer(state: State, session: Session, arrival: MessageArrived, messag
     if session.key_name and (seconds := state.offers.count(offerer, state.now)):
         text = f"{offerer} has made {state.offers.per_minute_max} offers in a minute (offers_per_minute_max)"
         return reply(arrival, RetryAfter(seconds=seconds, reason=text))
-    upload = state.uploads.find_contribution(session.owner, contribution.blob, name.learner)
+    upload = state.uploads.find(session.owner, contribution.blob, arrival, name.learner)
     if upload is not None and upload.contribution is not None and upload.contribution.id == name:
-        grant = state.uploads.grant(upload, session, message.request, state.now)
-        return reply(arrival, grant)
+        return _admit(state, upload, session, arrival)
     if state.uploads.has_conflict(name, contribution.blob):
         text = f"Contribution {name} is already being uploaded with a different payload. Use a new id."
         return refuse(arrival, Error(code="conflict", text=text))
@@ -76,7 +77,7 @@ def handle_offer(state: State, session: Session, arrival: MessageArrived, messag
         return respond(arrival, for_offerer(session.role, name, answer))
     if upload is not None:
         upload.contribution, upload.signer = contribution, _signer(session, message)
-        return reply(arrival, state.uploads.grant(upload, session, message.request, state.now))
+        return _admit(state, upload, session, arrival)
     return _open_upload(state, session, arrival, message)
 
 
@@ -107,7 +108,7 @@ def _signer(session: Session, offer: Offer | Upload) -> str:
 
 
 def handle_upload(state: State, session: Session, arrival: MessageArrived, message: Upload) -> list[Instruction]:
-    """Handle UPLOAD: reply with GRANT, or with STORED if the blob exists."""
+    """Handle UPLOAD: take or grant the payload, or reply with STORED if the blob exists."""
     _follow_model(state)
     blob = message.blob
     if state.index.blob(blob.digest) == blob and blob.digest not in state.damaged:
@@ -115,9 +116,9 @@ def handle_upload(state: State, session: Session, arrival: MessageArrived, messa
         state.unused_since[blob.digest] = state.now
         _keep_related(state, message.earlier_parts)
         return reply(arrival, Stored(digest=blob.digest))
-    upload = state.uploads.find(session.owner, blob)
+    upload = state.uploads.find(session.owner, blob, arrival)
     if upload is not None:
-        return reply(arrival, state.uploads.grant(upload, session, message.request, state.now))
+        return _admit(state, upload, session, arrival)
     if session.key_name and (limit := _unused_limit(state, session, blob.size_bytes)):
         text = f"the key {session.key_name} has stored too much unreferenced data ({limit})"
         alert = _checkpoint_alert(state, session.role, message.checkpoint_of, text)
@@ -172,7 +173,14 @@ def _open_upload(state: State, session: Session, arrival: MessageArrived, messag
     if isinstance(message, Upload) and session.role == "outer":
         upload.checkpoint_of, upload.earlier_parts = message.checkpoint_of, message.earlier_parts
     upload.signer = _signer(session, message)
-    return reply(arrival, state.uploads.grant(upload, session, message.request, state.now))
+    return [*_admit(state, upload, session, arrival), *(request_sync(state, contribution.id) if contribution else ())]
+
+
+def _admit(state: State, upload: OpenUpload, session: Session, arrival: MessageArrived) -> list[Instruction]:
+    if arrival.payload is not None:
+        state.deliveries.move(session, "uploads", state.now)
+        _keep_related(state, upload.earlier_parts)
+    return state.uploads.admit(upload, session, arrival, state.now)
 
 
 def handle_chunk(state: State, session: Session, arrival: MessageArrived, message: Chunk) -> list[Instruction]:
@@ -236,8 +244,7 @@ def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
     state.membership.shards.advance(name.learner, dict(contribution.cursor))
     state.deliveries.accept(name, state.now)
     if state.membership.opens_rounds(name.learner):
-        head = state.index.head_version(name.fragment) or 0
-        sent.append(state.hint("contribution", fragment=name.fragment, version=head, learner=name.learner))
+        sent += [*tell_outers(state, "contribution", name.fragment), *request_sync(state, name)]
     details = {"base_version": contribution.base_version, "tokens": contribution.tokens, "bytes": blob.size_bytes}
     eased = state.alerts.record_acceptance(name.learner)
     notices = [] if is_repeated else [log("info", "contribution.accepted", **named(name), **details)]

@@ -3,7 +3,7 @@
 FETCH schedules as many reads as its credit allows, and each CREDIT schedules more. Unacknowledged data is bounded per
 key by a memory quota, for which downloads wait round-robin. All downloads of one client also share a window sized to
 its link (`isles.proto.client.window`). A FETCH that repeats a transfer number restarts at its offset. Restarting at 0,
-as after a digest mismatch, makes the store verify the blob again.
+as after a digest mismatch, makes the store verify the blob again. A pushed download is one that the broker has begun.
 
 A scheduled read counts against the quota until the disk completes it, even if its download is dropped, and credit for
 unsent bytes is ignored. Neither repeated FETCHes nor false CREDITs can therefore exhaust memory.
@@ -19,7 +19,18 @@ from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.base.sessions import Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.client.window import Piece, Window, precedence
-from isles.proto.messages import BlobRef, Channel, Credit, Error, Fetch, Message, RetryAfter
+from isles.proto.messages import (
+    BlobRef,
+    Channel,
+    Chunk,
+    Credit,
+    Error,
+    Fetch,
+    Message,
+    NewVersion,
+    RetryAfter,
+    pushed_transfer,
+)
 
 
 @dataclass
@@ -50,6 +61,12 @@ class Download:
     """The bulk connection on which it was requested."""
     pieces: deque[Piece] = field(default_factory=deque)
     """Chunks sent but not yet acknowledged."""
+    announcement: NewVersion | None = None
+    """The header of the first chunk, if the download is pushed."""
+
+    def header(self, offset: int) -> Message:
+        """Return the message that carries the bytes from `offset`."""
+        return Chunk(transfer=self.transfer, offset=offset) if offset or not self.announcement else self.announcement
 
 
 @dataclass
@@ -83,6 +100,17 @@ class Downloads:
     def __post_init__(self) -> None:
         self._reads = DiskQueue(self.memory)
 
+    def push(self, session: Session, version: NewVersion, now: float) -> list[Instruction] | None:
+        """Start the download of a version's update unasked. Return None if the client will have to fetch it."""
+        if Channel.BULK not in session.connections or version.transfer in self._numbers.get(session.token, {}):
+            return None
+        [blob] = version.updates
+        message = Fetch(transfer=version.transfer, digest=blob.digest, credit_chunks=self.settings.credit_chunks)
+        if isinstance(reads := self.fetch(session, message, blob, now), Message):
+            return None
+        self._open[self._numbers[session.token][version.transfer]].announcement = version
+        return reads
+
     def fetch(self, session: Session, message: Fetch, blob: BlobRef, now: float) -> list[Instruction] | Message:
         """Start a download, or return a refusal."""
         if message.offset > blob.size_bytes:
@@ -94,6 +122,7 @@ class Downloads:
             self.drop(number)  # a reset has lost its chunks or credits, which would block the window
         earlier = own.get(message.transfer, 0)
         self.drop(earlier)
+        self.drop(own.get(pushed_transfer(blob.digest), 0))  # the client has not seen it, and it may be lost
         times = self.settings.times(session.role)
         if len(own) >= times * self.settings.downloads_per_client_max:
             return self._later(f"{session.role} {session.id} has too many fetches open (downloads_per_client_max)")

@@ -4,6 +4,8 @@
     broker      open -> GRANT(offset)     WriteChunk .. -> CREDIT    find -> GRANT(offset received so far)
     disk                                  ChunkWritten, at the end FinishUpload -> UploadDurable | UploadFailed
 
+A small payload comes with its request, and gets neither GRANT nor CREDIT.
+
 A partial upload is identified by (role, ID, key name) and digest, so it survives a lost connection or session, but not
 a broker restart. Sizes are checked before anything is stored. The disk queue is bounded: a chunk that does not fit is
 dropped, and its upload gets a new GRANT once memory is free.
@@ -17,8 +19,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from isles.brokers.base.events import AbandonUpload, Bytes, FinishUpload, Instruction, Send, WriteChunk
+from isles.brokers.base.events import AbandonUpload, Bytes, FinishUpload, Instruction, MessageArrived, Send, WriteChunk
 from isles.brokers.base.limits import RoutingSettings, SizeLimits
+from isles.brokers.base.replies import reply
 from isles.brokers.base.sessions import Owner, Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.messages import BlobRef, Channel, Chunk, Contribution, Credit, Error, Grant, RetryAfter
@@ -59,6 +62,8 @@ class Upload:
     """Bytes written to disk."""
     opened_at: float = 0.0
     regranted_at: float | None = None
+    is_whole: bool = False
+    """The payload came with the request, so its sender does not know the transfer."""
     is_unwanted: bool = False
     """The sender was revoked or quarantined too late to cancel the write."""
     signer: str = ""
@@ -77,6 +82,10 @@ class Upload:
     @property
     def is_complete(self) -> bool:
         return self.received == self.blob.size_bytes
+
+    def serves(self, arrival: MessageArrived) -> bool:
+        """Return whether a request for the same blob may continue this upload. Only granted ones can be shared."""
+        return self.request == arrival.message.request or not (self.is_whole or arrival.payload is not None)
 
 
 @dataclass
@@ -112,16 +121,10 @@ class Uploads:
     def __iter__(self) -> Iterator[Upload]:
         return iter(self._open.values())
 
-    def find(self, owner: Owner, blob: BlobRef) -> Upload | None:
-        """Return the client's open upload of this blob, excluding contributions."""
-        return next((one for one in self._of(owner) if one.blob == blob and one.contribution is None), None)
-
-    def find_contribution(self, owner: Owner, blob: BlobRef, learner: str) -> Upload | None:
-        """Return the client's open upload of this blob as a contribution of `learner`."""
-        for upload in self._of(owner):
-            if upload.contribution is not None and (upload.blob, upload.learner) == (blob, learner):
-                return upload
-        return None
+    def find(self, owner: Owner, blob: BlobRef, arrival: MessageArrived, learner: str | None = None) -> Upload | None:
+        """Return the client's open upload that this request continues: a contribution of `learner`, or else no such."""
+        same = (one for one in self._of(owner) if one.blob == blob and one.serves(arrival))
+        return next((one for one in same if (one.contribution and one.contribution.id.learner) == learner), None)
 
     def has_conflict(self, contribution_id: ContributionId, blob: BlobRef) -> bool:
         """Return whether this contribution ID is being uploaded with a different payload."""
@@ -224,12 +227,22 @@ class Uploads:
         free = min(settings.credit_pool_bytes - sum(held.values()), quota - sum(held_by_key))
         return max(settings.base_credit_bytes, min(fair, free)) // settings.chunk_bytes
 
-    def grant(self, upload: Upload, session: Session, request: int, now: float) -> Grant:
-        """Return a GRANT with the resume offset. The final reply will go to this request."""
-        upload.session, upload.incarnation, upload.request = session.token, session.incarnation, request
+    def admit(
+        self, upload: Upload, session: Session, arrival: MessageArrived, now: float, *, is_reply_late: bool = False
+    ) -> list[Instruction]:
+        """Take a request's payload, or else reply with GRANT. The final reply will go to this request.
+
+        With `is_reply_late`, a GRANT also acknowledges a payload, which frees the sender's window.
+        """
+        upload.session, upload.incarnation, upload.request = session.token, session.incarnation, arrival.message.request
         upload.touched_at = now
         self._starved.pop(upload.transfer, None)
-        return self._grant(upload)
+        if arrival.payload is None or upload.received > 0:
+            return reply(arrival, self._grant(upload))
+        taken = self.take(session, Chunk(transfer=upload.transfer, offset=0), arrival.payload, now)
+        upload.is_whole = upload.is_complete
+        is_granted = upload.received > 0 and (is_reply_late or not upload.is_whole)
+        return [*taken, *reply(arrival, self._grant(upload))] if is_granted else taken
 
     def _grant(self, upload: Upload) -> Grant:
         return Grant(
@@ -308,12 +321,12 @@ class Uploads:
         return granted
 
     def wrote(self, transfer: int, offset: int, now: float) -> tuple[Upload, Credit] | None:
-        """Record that the bytes below `offset` are written, and return the CREDIT to send."""
+        """Record that the bytes below `offset` are written, and return the CREDIT to send, if any."""
         upload = self._open.get(transfer)
         if upload is None:
             return None
         upload.written = max(upload.written, offset)
-        return upload, Credit(transfer=transfer, offset=upload.written, arrived_at=now)
+        return None if upload.is_whole else (upload, Credit(transfer=transfer, offset=upload.written, arrived_at=now))
 
     def finish(self, transfer: int, now: float) -> Upload | None:
         """Remove and return an upload that has become durable."""

@@ -12,7 +12,7 @@ from isles.ops.simulation.invariants import CREDIT_MESSAGES, CreditChecker
 from isles.ops.simulation.network import Network
 from isles.ops.simulation.nodes.process import Process
 from isles.proto.client.protocol import Send
-from isles.proto.messages import Accepted, Channel, Chunk, Hint, Message
+from isles.proto.messages import Accepted, Channel, Chunk, Hint, Message, NewVersion
 from isles.proto.run.ids import ContributionId
 
 
@@ -98,6 +98,8 @@ class Delivery:
             message, connection = send.message, send.connection
             if type(message) is Chunk:
                 self.credit.on_send(connection, message, len(send.payload or b""), is_from_broker=True)
+            elif type(message) is NewVersion and send.payload is not None:
+                self.credit.on_push(connection, message.transfer)
             elif type(message) is Accepted:
                 assert message.id in self.accepted, f"{self.name} accepted {message.id} before the home broker had it"
             process = self.processes.get(connection)

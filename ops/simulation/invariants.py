@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from isles.brokers.base import events as broker
 from isles.brokers.core import retention
@@ -126,30 +126,30 @@ class InvariantChecker:
                         self._on_leased(message.epochs)
                 case broker.Send():
                     pass
-                case broker.Publish(hint):
-                    self._on_notification(hint)
-                case broker.Log(event="version.checkpointed", fields=fields):
-                    self._on_checkpoint(fields["fragment"], fields["version"])
-                case broker.Log(event="client.joined", fields=fields):
-                    self._on_joined(fields["role"], fields["id"], fields["incarnation"])
+                case broker.Publish(Hint(kind="settled") as hint):
+                    self._on_rejected(hint.learner, hint.fragment)
+                case broker.Log(event=event, fields=fields):
+                    self._on_log(event, fields)
                 case broker.DeleteBlob(blob):
                     self._on_deleted(blob.digest)
+
+    def _on_log(self, event: str, fields: Mapping[str, Any]) -> None:
+        match event:
+            case "contribution.accepted":  # its sender may be gone, and get no ACCEPTED
+                row = self._index.row(fields["learner"], fields["fragment"])
+                assert row is not None
+                self._on_accepted(row.id)
+            case "round.committed":
+                self._on_version(fields["fragment"])
+            case "version.checkpointed":
+                self._on_checkpoint(fields["fragment"], fields["version"])
+            case "client.joined":
+                self._on_joined(fields["role"], fields["id"], fields["incarnation"])
 
     def _on_leased(self, epochs: Mapping[int, int]) -> None:
         for fragment, epoch in epochs.items():
             assert epoch >= self._epochs.get(fragment, 0), f"the epoch of fragment {fragment} decreased"
             self._epochs[fragment] = epoch
-
-    def _on_notification(self, hint: Hint) -> None:
-        match hint.kind:
-            case "contribution":
-                row = self._index.row(hint.learner, hint.fragment)
-                assert row is not None
-                self._on_accepted(row.id)
-            case "settled":
-                self._on_rejected(hint.learner, hint.fragment)
-            case "version":
-                self._on_version(hint.fragment)
 
     def _on_accepted(self, accepted: ContributionId) -> None:
         if accepted in self.accepted:
@@ -354,6 +354,10 @@ class CreditChecker:
                 self._allow(self._downloads, connection, transfer, offset + window)
             case Grant(transfer=transfer, offset=offset) if not is_at_broker:
                 self._allow(self._uploads, connection, transfer, offset + window)
+
+    def on_push(self, connection: bytes, transfer: int) -> None:
+        """Record the credit that a download has when the broker begins it."""
+        self._allow(self._downloads, connection, transfer, self.credit_chunks * self.chunk_bytes)
 
     def on_send(self, connection: bytes, chunk: Chunk, num_bytes: int, *, is_from_broker: bool) -> None:
         """Raise AssertionError if an outgoing chunk exceeds the granted credit."""

@@ -81,12 +81,7 @@ def _forgetting_rows_that_are_settled(patch: Patch) -> None:
 
 
 def _without_the_row_in_the_version_reply(patch: Patch) -> None:
-    original = retention.version_reply
-
-    def version_reply(*args: Any, **kwargs: Any) -> Any:
-        return original(*args, **kwargs).model_copy(update={"row": None})
-
-    patch(retention, "version_reply", version_reply)
+    patch(ledger, "own_row", lambda *args: None)
 
 
 def _without_the_states_in_commit(patch: Patch) -> None:

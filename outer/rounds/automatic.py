@@ -24,7 +24,6 @@ from isles.proto.rules.automatic import (
     HEADROOM,
     INTERVAL_MIN,
     ROUNDS_MIN,
-    TRANSFER_ROUND_TRIPS,
     WHITENED,
     WHITENING_COST,
     effective_learners,
@@ -86,7 +85,7 @@ def grace_seconds(
     if follows_fastest and (step := fastest_step_seconds(learners, last.conduct.habits if last else ())):
         interval = (last.interval_steps or sync.interval_steps) if last else INTERVAL_MIN
         stepping = max(sync.overlap_steps * step, min(stepping, GRACE_INTERVAL_SHARE * interval * step))
-    upload = _slowest(learners, lambda costs: costs.round_trip_seconds + costs.upload_seconds)
+    upload = _slowest(learners, lambda costs: costs.upload_seconds)  # its acceptance travels as far as a sync request
     return max(sync.grace_min_seconds, stepping + WIDE_HEADROOM * upload + JITTER_SECONDS)
 
 
@@ -431,7 +430,7 @@ def _mean_scheduled(run_steps: float) -> float:
 def _latency_seconds(costs: SyncCosts) -> float:
     """Time on a free link from a round's first delta to its version: two uploads in turn, then a download."""
     measured = 2 * costs.upload_seconds + costs.download_seconds
-    return min(measured, 3 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds + costs.payload_seconds)
+    return min(measured, (1 + costs.round_trips) * costs.round_trip_seconds + costs.payload_seconds)
 
 
 def _slowest(

@@ -10,6 +10,7 @@ from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import (
+    Announced,
     Answered,
     Client,
     Fetched,
@@ -28,7 +29,7 @@ from isles.proto.transport.interface import ClientTransport
 
 _Event = TypeVar("_Event", Welcomed, Answered)
 
-ClientEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Refused
+ClientEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Announced | Refused
 
 POLL_SECONDS_MAX: Final = 1.0
 """Maximum duration of one poll, which bounds the time to react to a stop request."""
@@ -91,9 +92,9 @@ class Connection:
         """Send HELLO. Call again to re-read the state of the run."""
         self._execute(self.client.start(self._clock.now()))
 
-    def ask(self, message: Message, payload: bytes | memoryview | None = None) -> None:
-        """Send a request and retry until it is answered. `poll` then returns an Answered with this same object."""
-        self._execute(self.client.ask(message, self._clock.now(), payload))
+    def ask(self, message: Message, payload: bytes | memoryview | None = None, *, is_ordered: bool = False) -> None:
+        """Send a request as `Client.ask` does. `poll` later returns an Answered with this same object."""
+        self._execute(self.client.ask(message, self._clock.now(), payload, is_ordered=is_ordered))
 
     def resend_status_request(self) -> None:
         """Resend an unanswered sessionless request after the peer has changed."""
@@ -263,7 +264,7 @@ class Connection:
                 del self._held[kind]
 
     def _count_gap(self, event: ClientEvent) -> None:
-        if isinstance(event, Notified):
+        if isinstance(event, Notified) and event.hint.seq:
             last, self._last_hint = self._last_hint, event.hint
             if last is not None and last.broker_incarnation == event.hint.broker_incarnation:
                 self._dropped.hints += max(0, event.hint.seq - last.seq - 1)

@@ -43,8 +43,8 @@ class LinkWarnings:
 
     def see(self, message: Message) -> None:
         """Note from a received message whether transfers may be what sets the run's sync interval."""
-        if type(message) is VersionReply and message.head.recipe is not None:
-            self._is_sync_costly = message.head.recipe.interval_limit in ("link", "budget")
+        if isinstance(message, VersionReply) and message.choices.merge_rule:
+            self._is_sync_costly = message.choices.interval_limit in ("link", "budget")
 
     def check(self, link: LinkState, now: float) -> None:
         """Log what is new about the link. Call after each poll."""

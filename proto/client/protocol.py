@@ -1,14 +1,14 @@
 """Client-side protocol state machine: sessions, request retries, uploads and downloads. No I/O.
 
     input                           output
-    start, handle(message), tick    Send; Welcomed (for each new session), Notified, Refused
+    start, handle(message), tick    Send; Welcomed (for each new session), Notified, Announced, Refused
     ask(message, payload)           Answered, with the final reply
     fetch(blob)                     Fetched or FetchFailed
     follow(link)                    Send, for what a reset connection has lost
 
-Requests are retried until answered, so they must be idempotent, as all in `messages.py` are. A request with a payload
-first receives GRANT; the client then sends the chunks and receives the final reply. A relay may send RECEIPT in
-between: the chunks need not be resent, but the final reply may take a long time. If a restarted broker has lost the
+Requests are retried until answered, so they must be idempotent, as all in `messages.py` are. A small payload goes with
+the first copy of its request. Any other waits for GRANT, and is sent in chunks. A relay may send RECEIPT before the
+final reply: the payload need not be resent, but that reply may take a long time. If a restarted broker has lost the
 session, the client sends HELLO again and repeats its pending requests.
 """
 
@@ -23,6 +23,7 @@ from isles.proto.client.transfers import Download, Uploads
 from isles.proto.errors import PayloadError
 from isles.proto.messages import (
     COUNT_MAX,
+    PUSH_BYTES_MAX,
     REFUSALS,
     Accepted,
     AskStatus,
@@ -41,6 +42,7 @@ from isles.proto.messages import (
     Limits,
     Merged,
     Message,
+    NewVersion,
     Offer,
     OtherRelease,
     PortReport,
@@ -120,6 +122,14 @@ class Notified:
 
 
 @value
+class Announced:
+    """Event: the broker sent a new version. With `is_pushed`, Fetched or FetchFailed follows for its update."""
+
+    version: NewVersion
+    is_pushed: bool
+
+
+@value
 class Refused:
     """Event: the broker refused this client permanently. No further events follow."""
 
@@ -127,7 +137,7 @@ class Refused:
     text: str
 
 
-Instruction = Send | Welcomed | Answered | Fetched | FetchFailed | Notified | Refused
+Instruction = Send | Welcomed | Answered | Fetched | FetchFailed | Notified | Announced | Refused
 
 FAILURE_REPLIES: Final = frozenset({Error, Fenced, RetryAfter})
 """Reply types that may concern the client, its session or a download instead of a pending request."""
@@ -202,14 +212,26 @@ class Client:
         self._hello_retry_seconds = RETRY_SECONDS / 4
         return self._send_hello(now)
 
-    def ask(self, message: Message, now: float, payload: bytes | memoryview | None = None) -> list[Instruction]:
-        """Send a request and retry until it is answered. `payload` is uploaded once the broker grants it."""
+    def ask(
+        self, message: Message, now: float, payload: bytes | memoryview | None = None, *, is_ordered: bool = False
+    ) -> list[Instruction]:
+        """Send a request with its payload, and retry until it is answered.
+
+        With `is_ordered`, it cannot overtake earlier requests. That costs a small payload one more round trip.
+        """
         view = None if payload is None else memoryview(payload)
         # A busy broker can take seconds to build a status, and every retry repeats that work.
         retry_seconds = RETRY_SECONDS_MAX if isinstance(message, AskStatus) else RETRY_SECONDS
         asked = _PendingRequest(message, self._next_request_id(), view, now + retry_seconds, retry_seconds)
         self._asked[asked.request] = asked
+        can_send = bool(self.session) and not (is_ordered or self._is_bulk_blocked)
+        if view is not None and can_send and self._uploads.send_whole(asked.request, len(view), self.limits, now):
+            return self._send(Channel.BULK, self._to_send(message), view, request=asked.request)
         return self._repeat(asked)
+
+    def is_sent_whole(self, message: Message) -> bool:
+        """Return whether this request's payload went with it, and is still under way."""
+        return any(self._asked[request].message is message for request in self._uploads.whole)
 
     def fetch(self, blob: BlobRef, now: float, *, bytes_max: int) -> list[Instruction]:
         """Start downloading a blob, unless it is already in flight.
@@ -219,11 +241,14 @@ class Client:
         if blob.size_bytes > bytes_max:
             text = f"Blob {blob.digest[:12]} declares {blob.size_bytes} bytes; at most {bytes_max} are allowed"
             return [FetchFailed(blob, text, "too-large")]
-        if any(download.blob.digest == blob.digest for download in self._downloads.values()):
+        if self._is_fetching(blob):
             return []
         download = Download(blob, self._next_request_id(), self.limits.credit_chunks, now + STALL_SECONDS)
         self._downloads[download.transfer] = download
         return self._send(Channel.BULK, download.fetch())
+
+    def _is_fetching(self, blob: BlobRef) -> bool:
+        return any(download.blob.digest == blob.digest for download in self._downloads.values())
 
     def leave(self, session: str, now: float, *, is_mismatch: bool = False) -> list[Instruction]:
         """Close a session that is still open although a later HELLO was refused."""
@@ -246,6 +271,7 @@ class Client:
                 asked.deadline, asked.retry_seconds = now, RETRY_SECONDS
             asked.num_unanswered = 0
         if has_lost_chunks:
+            self._uploads.whole.clear()
             for download in self._downloads.values():
                 download.deadline = now
         return self.tick(now)
@@ -254,6 +280,8 @@ class Client:
         """Cancel the pending requests that match `is_unwanted`, and their uploads."""
         self._asked = {number: asked for number, asked in self._asked.items() if not is_unwanted(asked.message)}
         self._end_unused_uploads()
+        for request in self._uploads.whole.keys() - self._asked.keys():
+            del self._uploads.whole[request]
 
     def supersede(self, kind: type[Message]) -> None:
         """Stop retrying the pending requests of this type. Replies that are on their way are still delivered."""
@@ -295,6 +323,8 @@ class Client:
             if now >= asked.deadline:
                 asked.retry_seconds = min(2 * asked.retry_seconds, RETRY_SECONDS_MAX)
                 asked.deadline = now + asked.retry_seconds
+                if (piece := self._uploads.whole.get(asked.request)) and now - piece.sent_at >= STALL_SECONDS:
+                    del self._uploads.whole[asked.request]  # the next GRANT sends it again
                 if self._uploads.is_sending(asked.transfer):
                     self._is_upload_stuck = now - self._upload_moved_at >= 2 * STALL_SECONDS
                 if self._uploads.end(asked.transfer):  # free its window; the reply reports its state
@@ -317,6 +347,8 @@ class Client:
         match message:
             case Hint():
                 return [Notified(message)]
+            case NewVersion():
+                return self._handle_version(message, payload, now) if self.session else []
             case Chunk():
                 return self._handle_chunk(message, payload or b"", now)
             case Credit():
@@ -413,7 +445,7 @@ class Client:
         self.is_refused = True
         self._hello_deadline = None
         self._asked.clear()
-        self._uploads.end_all()
+        self._uploads = Uploads()
         self._downloads.clear()
         return [Refused(code, text)]
 
@@ -438,17 +470,27 @@ class Client:
         return is_stuck or self._link.is_bulk_closed
 
     def _repeat(self, asked: _PendingRequest) -> list[Instruction]:
-        message = self._proved(asked.message) if isinstance(asked.message, Offer) else asked.message
+        asked.num_unanswered += 1
+        return self._send(Channel.CONTROL, self._to_send(asked.message), request=asked.request)
+
+    def _to_send(self, message: Message) -> Message:
+        """Add the fields that may differ between the copies of a request."""
+        message = self._proved(message) if isinstance(message, Offer) else message
         if isinstance(message, PortReport) and message.closed_ports != self._link.closed_ports:
             message = message.changed(closed_ports=self._link.closed_ports)
         if isinstance(message, Progress) and self._is_bulk_blocked:
             message = message.changed(is_bulk_blocked=True)
-        asked.num_unanswered += 1
-        return self._send(Channel.CONTROL, message, request=asked.request)
+        return message
 
     def _handle_answer(self, asked: _PendingRequest, message: Message, now: float) -> list[Instruction]:
         is_expected = asked.num_unanswered > 0
         asked.num_unanswered -= is_expected
+        if asked.request in self._uploads.whole:
+            if isinstance(message, Grant) and is_expected and not message.offset:
+                return self._await_whole(asked, message, now)
+            self.traffic.sent += self._uploads.acknowledge_whole(asked.request, now)
+            self.traffic.deferral = message.reason if isinstance(message, RetryAfter) else ""
+            self._upload_moved_at, self._is_upload_stuck = now, False
         match message:
             case Grant():
                 return self._handle_grant(asked, message, now, is_expected)
@@ -482,6 +524,24 @@ class Client:
         asked.transfer = grant.transfer
         self._end_unused_uploads()
         return []
+
+    def _await_whole(self, asked: _PendingRequest, grant: Grant, now: float) -> list[Instruction]:
+        """Handle the GRANT for a copy of a request that has overtaken the payload, which is not sent twice."""
+        asked.transfer, self._upload_moved_at = grant.transfer, now
+        asked.deadline = self._uploads.whole[asked.request].sent_at + STALL_SECONDS
+        return []
+
+    def _handle_version(self, version: NewVersion, payload: bytes | memoryview | None, now: float) -> list[Instruction]:
+        """Announce a version, and take up the download that its payload begins."""
+        [blob], transfer = version.updates, version.transfer
+        if payload is None:
+            return [Announced(version, is_pushed=False)]
+        if blob.size_bytes <= PUSH_BYTES_MAX and not self._is_fetching(blob):
+            self._downloads[transfer] = Download(blob, transfer, self.limits.credit_chunks, now + STALL_SECONDS)
+        announced = Announced(version, is_pushed=self._is_fetching(blob))
+        if transfer not in self._downloads:
+            return [announced, *self._send(Channel.BULK, Credit(transfer=transfer, offset=blob.size_bytes))]
+        return [announced, *self._handle_chunk(Chunk(transfer=transfer, offset=0), payload, now)]
 
     def _end_unused_uploads(self) -> None:
         """End uploads that no pending request uses. Their lost chunks would otherwise fill the window forever."""

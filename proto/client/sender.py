@@ -10,7 +10,7 @@ from collections import deque
 from typing import Final
 
 from isles.proto.client.protocol import STALL_SECONDS
-from isles.proto.messages import Channel, Message, pack
+from isles.proto.messages import Channel, Message, pack_for_wire
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import Bytes, ClientTransport
 
@@ -37,7 +37,7 @@ class Sender:
         if message.session != self._session:  # a new session restarts all transfers
             self._session = message.session
             self._held.clear()
-        header = pack(message)
+        header = pack_for_wire(message)
         if channel is not Channel.BULK:
             return transport.send(channel, header, payload)
         self._drop_outdated(transport)

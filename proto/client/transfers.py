@@ -10,7 +10,7 @@ from typing import Final
 
 from isles.proto.client.window import Piece, Window, precedence
 from isles.proto.errors import PayloadError
-from isles.proto.messages import BlobRef, Chunk, Credit, Fetch, Grant
+from isles.proto.messages import BASE_CREDIT_CHUNKS, BlobRef, Chunk, Credit, Fetch, Grant, Limits
 from isles.proto.runtime.digests import Digesting, begin_digest
 
 RESTARTS_MAX: Final = 3
@@ -72,6 +72,31 @@ class Uploads:
 
     _open: dict[int, Upload] = field(default_factory=dict)
     _window: Window = field(default_factory=Window)
+    whole: dict[int, Piece] = field(default_factory=dict)
+    """By request ID: the payloads that went with their request, and are not acknowledged yet."""
+
+    @property
+    def _bytes_in_flight(self) -> int:
+        chunked = sum(upload.bytes_in_flight for upload in self._open.values())
+        return chunked + sum(piece.num_bytes for piece in self.whole.values())
+
+    def send_whole(self, request: int, num_bytes: int, limits: Limits, now: float) -> bool:
+        """Count a payload as sent with its request, if it fits in one chunk, the window and the base credit."""
+        in_flight = self._bytes_in_flight
+        credit = min(BASE_CREDIT_CHUNKS, limits.credit_chunks) * limits.chunk_bytes
+        bytes_max = min(limits.chunk_bytes, self._window.whole_bytes, credit - in_flight)
+        if not (0 < num_bytes <= bytes_max and self._window.room(in_flight)):
+            return False
+        self.whole[request] = Piece(num_bytes, num_bytes, now, in_flight + num_bytes)
+        self._window.sent_bytes += num_bytes
+        return True
+
+    def acknowledge_whole(self, request: int, now: float) -> int:
+        """Take a reply as the acknowledgement of the payload that went with its request. Return its size, or 0."""
+        if (piece := self.whole.pop(request, None)) is None:
+            return 0
+        self._window.take(piece, now)
+        return piece.num_bytes
 
     def begin(self, grant: Grant, payload: memoryview, chunk_bytes: int, *, is_again: bool) -> None:
         """Start a granted upload. `is_again` marks a grant after lost chunks, which resets the offset."""
@@ -115,7 +140,7 @@ class Uploads:
         """
         waiting = list(self._open.values())
         credit = max((upload.window_bytes for upload in waiting), default=0)
-        in_flight = sum(upload.bytes_in_flight for upload in waiting)
+        in_flight = self._bytes_in_flight if waiting else 0
         for upload in waiting:
             upload.served_at = min(upload.served_at, now)
         while waiting and in_flight < credit and self._window.room(in_flight):

@@ -106,6 +106,11 @@ class Window:
         """Preferred chunk size. The receiver may impose a smaller one."""
         return max(PIECE_BYTES_MIN, round(self.num_bytes) // PIECES)
 
+    @property
+    def whole_bytes(self) -> int:
+        """Largest payload to send as one message. The window grows to twice what the link carries without a queue."""
+        return round(self.num_bytes) // 2
+
     def take(self, piece: Piece, now: float, arrived_at: float = 0.0) -> None:
         """Update the window from an acknowledged chunk. `arrived_at` is on the receiver's clock, or 0 if unknown."""
         seconds = max(1e-6, now - piece.sent_at)

@@ -66,8 +66,6 @@ ROUNDS_MIN: Final = 10
 """Rounds per fragment that a short run should get, so that learners build on each other's work."""
 HEADROOM: Final = 1.25
 """Allowed time over measured time for the link or the outer that limits H, which is then 80 % busy."""
-TRANSFER_ROUND_TRIPS: Final = 2
-"""Round trips that an upload or a download waits for, whatever its size."""
 CODECS: Final = ("step1.5", "step1.2", "step1", "step0.9", "step0.7", "step0.5")
 """The automatic codecs, from 1.4 to 3 bits per value. The first is the one in the settings of such a run."""
 

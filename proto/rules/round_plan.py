@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from isles.proto.messages import COUNT_MAX, Straggler, SyncCosts, Timing
-from isles.proto.rules.automatic import HEADROOM, TRANSFER_ROUND_TRIPS
+from isles.proto.rules.automatic import HEADROOM
 from isles.proto.rules.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.rules.stragglers import Delay, RunLength, StragglerWatch
 from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, PRIVATE_SITES
@@ -207,7 +207,7 @@ def _next_order(run: RunShape, members: Mapping[str, Speed], last: WaitOrder) ->
 def _overlapped_seconds(speed: Speed) -> float:
     """Return the time of a round with overlap. A learner discounts a whitened round, but its transfers would remain."""
     timing, costs = speed.timing, speed.costs
-    transfers = 2 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds + (costs.link_seconds or 0.0)
+    transfers = costs.round_trips * costs.round_trip_seconds + (costs.link_seconds or 0.0)
     return max(timing.overlapped_seconds, min(transfers, timing.round_seconds))
 
 

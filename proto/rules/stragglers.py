@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from isles.proto.messages import SyncCosts
-from isles.proto.rules.automatic import TRANSFER_ROUND_TRIPS
 from isles.proto.rules.lead import WAIT_FIRST_RATIO, run_seconds
 
 TOLERANCE: Final = 1.1
@@ -68,7 +67,7 @@ def link_delay(costs: SyncCosts) -> float:
     Time in a queue behind other fragments does not count. It shows that H is too short for the link, as it is when a
     far learner joins, and ends once H has followed.
     """
-    round_trips = 2 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds
+    round_trips = costs.round_trips * costs.round_trip_seconds
     transfers = costs.upload_seconds + costs.download_seconds
     if costs.link_seconds is not None:
         transfers = min(transfers, round_trips + costs.payload_seconds)

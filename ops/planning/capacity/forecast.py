@@ -10,10 +10,11 @@ from isles.ops.planning.capacity.model import GIGA, merge_seconds, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.rounds.automatic import CodecRule, IntervalRule, OuterStepRule, RunMeasurements
 from isles.proto.messages import LearnerInfo, SyncCosts, Timing, VersionInfo
-from isles.proto.rules.automatic import AUTOMATIC, CODECS, TRANSFER_ROUND_TRIPS, WHITENED
+from isles.proto.rules.automatic import AUTOMATIC, CODECS, WHITENED
 from isles.proto.rules.lead import run_seconds
 from isles.proto.rules.round_plan import RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.rules.sizing import bits_of
+from isles.proto.rules.transfers import MESSAGE_BYTES, transfer_round_trips
 from isles.proto.run.record import Budget
 from isles.proto.runtime.digests import digest_of
 
@@ -145,16 +146,18 @@ def _plan(settings: PlanSettings, codec: str, *, is_whitened: bool) -> RoundPlan
 def _costs(settings: PlanSettings, codec: str) -> SyncCosts:
     """Return what a learner would report. Its transfer times include the coding, half in each direction."""
     billions, rates = settings.parameters / GIGA, settings.rates
+    bits = bits_of(codec) + 8 * MESSAGE_BYTES * settings.size.num_fragments / settings.parameters
     up, down = (
-        billions * (bits_of(codec) / site_gbit(settings, gbit, settings.sites) + rates.learner / 2)
+        billions * (bits / site_gbit(settings, gbit, settings.sites) + rates.learner / 2)
         for gbit in (settings.up_gbit, settings.down_gbit)
     )
     share = settings.size.largest_values / settings.parameters
-    latency = TRANSFER_ROUND_TRIPS * settings.round_trip_seconds
+    trips_up, trips_down = transfer_round_trips(share * settings.size.payload_bytes(codec))
     return SyncCosts().changed(
         round_trip_seconds=settings.round_trip_seconds,
-        upload_seconds=latency + share * up,
-        download_seconds=latency + share * down,
+        round_trips=trips_up + trips_down,
+        upload_seconds=trips_up * settings.round_trip_seconds + share * up,
+        download_seconds=trips_down * settings.round_trip_seconds + share * down,
         cycle_seconds=billions * rates.blocking,
         cycle_bytes=settings.size.payload_bytes(codec),
         link_seconds=max(up, down),

@@ -9,6 +9,7 @@ from typing import Final
 from isles.ops.simulation.automatic_scenario import draw_costs
 from isles.ops.simulation.values import UP_QUANTUM, ZERO, ItemId, Pair, item_id_of, one_hot, ref_of
 from isles.proto.client.protocol import (
+    Announced,
     Answered,
     Client,
     Fetched,
@@ -38,6 +39,7 @@ from isles.proto.messages import (
     Row,
     Timing,
     VersionReply,
+    Welcome,
 )
 from isles.proto.run.budget_cuts import budget_order
 from isles.proto.run.ids import ContributionId
@@ -318,15 +320,8 @@ class LearnerActor:
             match instruction:
                 case Send():
                     self.outbox.append(instruction)
-                case Welcomed(welcome) if welcome.sites_awaited:
-                    self.awaits_sites = True
                 case Welcomed(welcome):
-                    self._is_admitted = True
-                    self._dispatch(events.Welcomed(welcome.heads, welcome.rows), now)
-                    if welcome.run_record is not None:
-                        self.session.assume_outage_steps(OUTAGE_STEPS_GUESS)
-                    if welcome.run_record is not None and (rollback := welcome.run_record.last_rollback):
-                        self._dispatch(events.RolledBack(rollback.versions), now)
+                    self._handle_welcome(welcome, now)
                 case Answered(ask, reply):
                     self._handle_reply(ask, reply, now)
                 case Fetched(blob, data):
@@ -334,10 +329,23 @@ class LearnerActor:
                     self._handle_complete_replies(now)
                 case FetchFailed(blob):
                     self._drop_update_chains(blob.digest)
+                case Announced():
+                    self._handle_announced(instruction, now)
                 case Notified(hint):
                     self._handle_notification(hint, now)
                 case Refused(code="fenced"):
                     self._dispatch(Fenced(), now)
+
+    def _handle_welcome(self, welcome: Welcome, now: float) -> None:
+        if welcome.sites_awaited:
+            self.awaits_sites = True
+            return
+        self._is_admitted = True
+        self._dispatch(events.Welcomed(welcome.heads, welcome.rows), now)
+        if welcome.run_record is not None:
+            self.session.assume_outage_steps(OUTAGE_STEPS_GUESS)
+        if welcome.run_record is not None and (rollback := welcome.run_record.last_rollback):
+            self._dispatch(events.RolledBack(rollback.versions), now)
 
     def _handle_reply(self, ask: Message, reply: Message, now: float) -> None:
         match reply:
@@ -412,8 +420,8 @@ class LearnerActor:
         self._values[fragment, version] = values
         self._avoiding.discard(fragment)
         self._advance_delta(fragment, version, values, reply.row)
-        head = reply.head
-        self._dispatch(events.VersionArrived(fragment, version, reply.row, head.tokens_total, head.interval_steps), now)
+        tokens, interval = reply.head.tokens_total, reply.choices.interval_steps
+        self._dispatch(events.VersionArrived(fragment, version, reply.row, tokens, interval), now)
 
     def _advance_delta(self, fragment: int, version: int, values: Pair, row: Row | None) -> None:
         """Advance the pending delta as a worker's `CommThread` does, independently of the state machine."""
@@ -425,11 +433,23 @@ class LearnerActor:
             payload = self.payloads.get(merged) if merged is not None and merged == account.open else None
             account.advance(version, values, None if payload is None else Pair.decode(payload))
 
+    def _handle_announced(self, event: Announced, now: float) -> None:
+        """Follow the next version at once, as if it had been asked for. Any other waits for a poll."""
+        reply, fragment = event.version, event.version.head.fragment
+        account = self.accounts.get(fragment)
+        if account is None or account.version != reply.head.version - 1 or fragment in self._avoiding:
+            self._notified.add(fragment)
+            return
+        self._replies.append((AskVersion(fragment=fragment, base_version=account.version), reply))
+        for blob in () if event.is_pushed else self._missing(reply):
+            self._handle_client_output(self.client.fetch(blob, now, bytes_max=BYTES_MAX), now)
+        self._handle_complete_replies(now)
+
     def _handle_notification(self, hint: Hint, now: float) -> None:
         match hint.kind:
-            case "contribution" if hint.learner != self.learner:
+            case "request" if hint.learner != self.learner:
                 self._dispatch(events.SyncRequested(hint.fragment, hint.version), now)
-            case "version" | "settled":
+            case "settled" if hint.learner == self.learner:
                 self._notified.add(hint.fragment)
 
     def _forget_values_before(self, fragment: int, version: int) -> None:

@@ -2,7 +2,7 @@
 
     training thread          communication thread                         broker
     submit(Encode)      ->   delta -> payload -> OFFER, retried      ->
-    mailbox.take()      <-   replies, sync requests, built versions  <-   notifications, VERSION, chunks
+    mailbox.take()      <-   replies, sync requests, built versions  <-   notifications, versions, chunks
     submit(others)      ->   PROGRESS heartbeats, polls of the heads ->
 
 An unreachable broker, a slow link or a dead outer affects only this thread. A third thread encodes and decodes, so
@@ -22,7 +22,7 @@ from queue import SimpleQueue
 from typing import Final, TypeVar
 
 from isles.proto.client.connection import ClientEvent, Connection
-from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed
+from isles.proto.client.protocol import Announced, Answered, Notified, Refused, Welcomed
 from isles.proto.errors import (
     EXPORT_FIRST,
     KEEP_LEDGER,
@@ -39,6 +39,7 @@ from isles.proto.messages import (
     AskSteps,
     Contribution,
     Done,
+    Draws,
     Error,
     Expired,
     Head,
@@ -58,7 +59,7 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.observability.logs import Logger
-from isles.proto.rules.automatic import CODECS
+from isles.proto.rules.automatic import CODECS, WHITENED
 from isles.proto.run.features import AUTO_CODEC
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Features, SyncSettings
@@ -105,6 +106,9 @@ OFFERS_MAX: Final = 24
 """Limit of such failures in a row. After two minutes the broker needs an operator."""
 STOP_SECONDS: Final = 10.0
 """Longest wait for the thread to exit; longer than encoding the largest fragment."""
+
+EAGER_CYCLES: Final = 2
+"""For this many contributions per fragment, each follows a report. The first rounds need every new measurement."""
 
 OFFER_AGAIN_CODES: Final = frozenset({"damaged", "internal", "not-initialised", "not-found", "unknown-session"})
 """Error codes for which the offer is not at fault."""
@@ -172,6 +176,10 @@ class CommThread:
         self._codecs: dict[int, str] = {}
         """Fragment -> the automatic codec of its newest version."""
         self._timed_report: tuple[Progress, float] | None = None
+        self._known_draws: Draws | None = None
+        """As in the session's last answered PROGRESS that had them."""
+        self._unreported: set[int] = set()
+        """The fragments that were offered since the last PROGRESS."""
         self._cut_number = self._tokens_before_cut = 0
         """As in PROGRESS."""
         self._work_seconds = 0.0
@@ -277,7 +285,7 @@ class CommThread:
     def _work(self, call: Callable[[], _Result]) -> _Result:
         """Run `call` on the worker thread and return its result, sending heartbeats and receiving meanwhile.
 
-        Received events are queued to keep their order. The queue is bounded because only requested bytes arrive.
+        Received events are queued to keep their order. They are bounded: each payload follows a request or an offer.
         """
 
         def timed() -> _Result:
@@ -345,7 +353,7 @@ class CommThread:
             return  # a duplicate: the training thread was interrupted just after submitting it
         self._encoded[named.fragment] = named
         self.costs.cancel("upload", named.fragment)
-        self.costs.start("upload", self._clock.now(), named.fragment)
+        begun = self._clock.now()
         self._work(self._check_model)  # may hash modified tensors
         try:
             encoded = self._work(partial(self._make_payload, command))
@@ -361,7 +369,8 @@ class CommThread:
             self.costs.add("bytes_up", len(encoded.payload), named.fragment)
         self.mailbox.post(PayloadEncoded(named, is_zero=encoded is None), is_urgent=encoded is None)
         if encoded is not None:
-            self._offer(encoded.contribution, encoded.payload)
+            is_whole = self._offer(encoded.contribution, encoded.payload)
+            self.costs.start("upload", begun, named.fragment, num_round_trips=1 if is_whole else 2)
 
     def _make_payload(self, command: Encode) -> Encoded | None:
         codec = self._codecs.get(command.take.fragment)
@@ -371,9 +380,15 @@ class CommThread:
         finally:
             self._deltas.release(command.take.id)
 
-    def _offer(self, contribution: Contribution, payload: bytes) -> None:
-        self._report()  # first, so that the broker never merges unreported tokens
-        self._connection.ask(Offer(contribution=contribution), payload)
+    def _offer(self, contribution: Contribution, payload: bytes) -> bool:
+        """Offer a contribution, and return whether the payload went with the offer."""
+        offer, named, progress = Offer(contribution=contribution), contribution.id, self._progress()
+        is_private = progress.privacy is not None  # the broker must know of all steps in the work that it stores
+        is_early = named.number <= EAGER_CYCLES * len(self._flat.num_values)
+        if is_private or is_early or progress.is_draining or named.fragment in self._unreported:
+            self._report()
+        self._unreported.add(named.fragment)
+        self._connection.ask(offer, payload, is_ordered=is_private)
         self._log.debug(
             "contribution.sent",
             learner=self._learner,
@@ -383,6 +398,7 @@ class CommThread:
             tokens=contribution.tokens,
             bytes=len(payload),
         )
+        return self._connection.client.is_sent_whole(offer)
 
     def _forget(self, closed: ContributionId) -> None:
         self.payloads.pop(closed, None)
@@ -393,6 +409,8 @@ class CommThread:
     # ------------------------------------------------------------------------------------------------ connection events
 
     def _handle(self, event: ClientEvent) -> None:
+        if isinstance(event, Announced):
+            self._note_announced(event)
         for built in self._versions.handle(event):
             self._deliver(built)
         match event:
@@ -409,18 +427,19 @@ class CommThread:
     def _deliver(self, built: BuiltVersion) -> None:
         """Advance the anchor, subtract this learner's contribution if it was merged, and post the version."""
         self._run_commands()  # encoding a queued delta releases its buffers for reuse
-        fragment, held, row, own = built.fragment, built.held, built.row, None
-        if AUTO_CODEC in self._features and built.codec in CODECS:
-            self._codecs[fragment] = built.codec
+        fragment, held, row, choices, own = built.fragment, built.held, built.row, built.choices, None
+        if AUTO_CODEC in self._features and choices.codec in CODECS:
+            self._codecs[fragment] = choices.codec
         if not self._flat.fragments[fragment].is_buffers:
-            self.decay_lengthening = built.decay_lengthening
+            self.decay_lengthening = choices.decay_lengthening
         if row is not None and row.state != "pending":
             self._settled[fragment] = row.id
             own = row.id if row.state == "merged" else None
         payload = None if own is None else self.payloads.get(own)
         self._work(lambda: self._deltas.advance(fragment, held.version, held.values, own, payload))
+        is_whitened = choices.merge_rule == WHITENED
         self.mailbox.arrive(
-            VersionArrived(fragment, held.version, row, built.tokens_total, built.interval_steps, built.is_whitened)
+            VersionArrived(fragment, held.version, row, built.tokens_total, choices.interval_steps, is_whitened)
         )
         work_seconds = self._take_work_seconds()
         if built.update_bytes:
@@ -430,6 +449,19 @@ class CommThread:
             self.costs.stop("download", self._clock.now(), fragment, share)
         self.costs.cancel("download", fragment)
 
+    def _note_announced(self, event: Announced) -> None:
+        """Take the budget that comes with a new version, and time its download from the commit."""
+        version = event.version
+        self.watch.see_state(version.run_state)
+        fragment = version.head.fragment
+        if (
+            fragment < len(self._flat.num_values)
+            and (lag := version.head.version - self._versions.version(fragment)) > 0
+        ):
+            begun = self.costs.round_trips.earliest_arrival(version.sent_at, self._clock.now())
+            num_requests = 2 if lag > 1 else int(not (event.is_pushed or version.is_at_relay))
+            self.costs.start("download", begun, fragment, num_round_trips=num_requests)
+
     def _handle_notification(self, hint: Hint) -> None:
         has_gap = self._last_seq is not None and hint.seq > self._last_seq + 1
         self._last_seq = hint.seq
@@ -437,14 +469,12 @@ class CommThread:
             self._next_refresh = min(self._next_refresh, self._clock.now())
         if hint.fragment >= len(self._flat.num_values):
             return
-        if hint.kind == "contribution" and hint.learner != self._learner:
+        if hint.kind == "request" and hint.learner != self._learner:
             self.mailbox.sync_request(SyncRequested(hint.fragment, hint.version))
-        is_newer = hint.kind in ("contribution", "version") and hint.version > self._versions.version(hint.fragment)
-        if is_newer:
-            self.costs.start("download", self._clock.now(), hint.fragment)
-        if is_newer and self.watch.is_cooling:  # the version may exceed a budget that has moved since the last answer
+        is_missed = hint.kind == "request" and hint.version > self._versions.expected(hint.fragment)
+        if is_missed and self.watch.is_cooling:  # the version may exceed a budget that has moved since the last answer
             self._ask_heads()
-        if is_newer or hint.kind == "settled":
+        if is_missed or (hint.kind == "settled" and hint.learner == self._learner):
             self._versions.want(hint.fragment)
 
     def _handle_reply(self, ask: Message, reply: Message) -> None:
@@ -491,7 +521,8 @@ class CommThread:
         if alive.draw_conflict:
             raise conflict_error(self._learner, alive.draw_conflict, self._ordered_set())
         if self._timed_report is not None and self._timed_report[0] is report:
-            self.costs.add("round_trip", self._clock.now() - self._timed_report[1])
+            self.costs.round_trips.add(self._timed_report[1], self._clock.now(), alive.sent_at)
+        self._known_draws = report.draws or self._known_draws
         self._unanswered_since, self.is_connected = None, True
         self.watch.see_state(alive.run_state)
         self.watch.validates_for_site = alive.validates_for_site
@@ -539,6 +570,7 @@ class CommThread:
                 "worker; it resumes from its checkpoint."
             )
         self.costs.cancel_all()
+        self._known_draws = None
         self.watch.see_record(welcome.run_record)
         if self.watch.rollbacks:
             self.mailbox.post(RolledBack(self.watch.rollbacks[-1].versions))
@@ -571,7 +603,7 @@ class CommThread:
     def _compare(self, heads: tuple[Head, ...], rows: tuple[Row, ...]) -> None:
         """Request newer versions, and contribution outcomes that are not delivered yet."""
         for head in heads:
-            if head.fragment < len(self._flat.num_values) and head.version > self._versions.version(head.fragment):
+            if head.fragment < len(self._flat.num_values) and head.version > self._versions.expected(head.fragment):
                 self._versions.want(head.fragment)
         for row in (row for row in rows if row.state != "pending"):
             fragment = row.id.fragment
@@ -592,6 +624,9 @@ class CommThread:
             self._unanswered_since = self._clock.now()
         report = self._progress().changed(costs=self.costs.report(), is_validating=self.is_validating)
         report = report.changed(cut_number=self._cut_number, tokens_before_cut=self._tokens_before_cut)
+        if report.draws == self._known_draws:
+            report = report.changed(draws=None)
+        self._unreported.clear()
         self._connection.ask(report)
         return report
 

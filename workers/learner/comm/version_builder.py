@@ -1,4 +1,4 @@
-"""Build each fragment's newest version, as a flat vector, from VERSION replies.
+"""Build each fragment's newest version, as a flat vector, from VERSION replies and NEW_VERSION.
 
     Theta_w = Theta_v + dec(update of v + 1) + ... + dec(update of w)
 
@@ -11,22 +11,20 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Protocol, TypeVar
 
 import torch
 
 from isles.proto.client.connection import ClientEvent, Connection
-from isles.proto.client.protocol import Answered, Fetched, FetchFailed
+from isles.proto.client.protocol import Announced, Answered, Fetched, FetchFailed
 from isles.proto.codec.dispatch import uses_kernels
 from isles.proto.codec.torch_codec import add_decoded, decode
 from isles.proto.errors import PayloadError
-from isles.proto.messages import AskVersion, BlobRef, Row, VersionReply
+from isles.proto.messages import AskVersion, BlobRef, Row, SyncChoices, VersionReply
 from isles.proto.observability.logs import Logger
-from isles.proto.rules.automatic import WHITENED
 from isles.workers.learner.comm.global_parameters import parameters_digest, payload_bytes_max
-from isles.workers.learner.sync.decay import decay_lengthening
 from isles.workers.learner.sync.delta_buffers import CachedVersion
 
 _Result = TypeVar("_Result")
@@ -64,14 +62,11 @@ class BuiltVersion:
     held: CachedVersion
     row: Row | None
     tokens_total: int
-    interval_steps: int = 0
+    choices: SyncChoices
     update_bytes: int = 0
     """Mean size of the updates that were downloaded; 0 if there were none."""
     chain_bytes: int = 0
     """Size of all those updates, and of the snapshot before them if there was one."""
-    codec: str = ""
-    is_whitened: bool = False
-    decay_lengthening: float = 1.0
 
 
 @dataclass
@@ -149,6 +144,11 @@ class VersionBuilder:
         held = self._tracks[fragment].held
         return -1 if held is None else held.version
 
+    def expected(self, fragment: int) -> int:
+        """Return the newest version that is built or being downloaded, or -1 if there is none."""
+        chain = self._tracks[fragment].chain
+        return self.version(fragment) if chain is None else chain.reply.head.version
+
     def want(self, fragment: int) -> None:
         """Request the head and contribution status. If a request is in flight, repeat it afterwards."""
         track = self._tracks[fragment]
@@ -169,6 +169,8 @@ class VersionBuilder:
         match event:
             case Answered(ask=AskVersion() as ask, reply=reply):
                 return self._handle_reply(self._tracks[ask.fragment], ask, reply)
+            case Announced(version=version) if version.head.fragment < len(self._tracks):
+                self._handle_announced(self._tracks[version.head.fragment], event)
             case Fetched(blob=blob, data=data):
                 return [built for track in self._awaiting(blob) for built in self._handle_blob(track, blob, data)]
             case FetchFailed(blob=blob, text=text):
@@ -201,10 +203,26 @@ class VersionBuilder:
 
     # ---------------------------------------------------------------------------------------------------- one fragment
 
+    def _handle_announced(self, track: _Track, event: Announced) -> None:
+        """Follow a new version without a request, if it is the next one."""
+        reply, held = event.version, track.held
+        if held is not None and reply.head.version <= held.version:
+            return
+        if held is None or reply.head.version > held.version + 1 or track.chain is not None or track.needs_checkpoint:
+            self.want(track.fragment)
+            return
+        track.chain = _UpdateChain(reply, deque(reply.updates), held.values, num_requested=int(event.is_pushed))
+        if not event.is_pushed:
+            self._waiting.append((track, track.chain))
+
     def _handle_reply(self, track: _Track, ask: AskVersion, reply: object) -> list[BuiltVersion]:
         track.is_asking = False
         catch_up, track.catch_up = track.catch_up, None
         if not isinstance(reply, VersionReply) or reply.head.fragment != track.fragment:
+            return []
+        is_overtaken = ask.base_version is not None and ask.base_version < self.version(track.fragment)
+        if track.chain is not None or is_overtaken:  # by NEW_VERSION
+            self.want(track.fragment)
             return []
         if track.held is not None and reply.head.version <= track.held.version and not track.needs_checkpoint:
             # An older head comes from another store, so its contribution status does not apply.
@@ -333,12 +351,7 @@ class VersionBuilder:
         head, total = reply.head, sum(blob.size_bytes for blob in reply.updates)
         snapshot = reply.snapshot.parameters if reply.snapshot else None
         sizes = total // max(1, len(reply.updates)), total + (snapshot.size_bytes if snapshot else 0)
-        is_whitened = head.recipe is not None and head.recipe.merge_rule == WHITENED
-        lengthening = 1.0 if head.recipe is None else decay_lengthening(head.recipe)
-        built = BuiltVersion(
-            track.fragment, held, reply.row, head.tokens_total, head.interval_steps, *sizes, head.codec, is_whitened
-        )
-        return [replace(built, decay_lengthening=lengthening)]
+        return [BuiltVersion(track.fragment, held, reply.row, head.tokens_total, reply.choices, *sizes)]
 
 
 def _check(values: torch.Tensor, fragment: int, version: int, digest: str) -> None:

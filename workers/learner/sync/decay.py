@@ -14,8 +14,6 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from isles.proto.messages import MergeRecord
-from isles.proto.rules.automatic import effective_learners
 from isles.proto.run.decay import pack_decay
 
 StepDecay = Mapping[int, float]
@@ -53,18 +51,6 @@ def join_ranks(ranks: Iterable[StepDecay]) -> StepDecay:
         for slot, amount in steps.items():
             amounts[slot].append(amount)
     return {slot: sum(own) / len(own) for slot, own in amounts.items()}
-
-
-def decay_lengthening(recipe: MergeRecord) -> float:
-    """Return about how many times an automatic outer step applies the weight decay that a delta does not report.
-
-    `rda` lengthens the mean of M unrelated deltas by sqrt(M). Real ones agree a little, but whitening then adds to the
-    decay. A plain mean counts as 1, since it does not keep a reported decay apart either.
-    """
-    if recipe.merge_rule == "mean" or recipe.learning_rate is None or recipe.momentum is None:
-        return 1.0
-    num_learners = effective_learners([one.weight for one in recipe.ingredients])
-    return max(1.0, recipe.learning_rate / (1 - recipe.momentum) * math.sqrt(num_learners))
 
 
 def report_of(decay: Decay) -> str:

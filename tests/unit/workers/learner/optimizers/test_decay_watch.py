@@ -9,10 +9,11 @@ from torch import nn, optim
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import MergeInput, MergeRecord
+from isles.proto.rules.choices import decay_lengthening
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler
-from isles.workers.learner.sync.decay import add_steps, decay_lengthening, join_ranks
+from isles.workers.learner.sync.decay import add_steps, join_ranks
 from isles.workers.trainer.optim.muon import Muon
 
 RATE, DECAY = 0.002, 0.1

@@ -1,0 +1,96 @@
+"""Tell workers and outers how a round goes, each only what it needs. Pure.
+
+    first offer of a round   a sync request, published once
+    accepted contribution    a HINT to the outers
+    commit                   a HINT to the outers, and NEW_VERSION to each worker or its relay
+
+A worker whose contribution was made on the previous version gets the update with NEW_VERSION. Each contribution thus
+causes at most one download, within the limits of any other, and a silent worker causes none. All of these messages may
+be lost, since clients also poll.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from isles.brokers.base.events import Instruction
+from isles.brokers.base.sessions import Session
+from isles.brokers.core import ledger
+from isles.brokers.routing.state import State
+from isles.proto.messages import (
+    PUSH_BYTES_MAX,
+    Channel,
+    Hint,
+    NewVersion,
+    Row,
+    VersionInfo,
+)
+from isles.proto.rules.choices import choices_of
+from isles.proto.run.ids import ContributionId
+
+REQUEST_AGAIN_SECONDS: Final = 5.0
+"""A round that has lasted this long repeats its sync request with the next contribution, for workers that missed it."""
+
+
+def request_sync(state: State, name: ContributionId) -> list[Instruction]:
+    """Ask the other workers for their deltas, unless this round has done so."""
+    if not state.membership.opens_rounds(name.learner):
+        return []
+    head = state.index.head_version(name.fragment) or 0
+    version, at = state.sync_requests.get(name.fragment, (None, 0.0))
+    if version == head and state.now - at < REQUEST_AGAIN_SECONDS:
+        return []
+    state.sync_requests[name.fragment] = head, state.now
+    return [state.hint("request", fragment=name.fragment, version=head, learner=name.learner)]
+
+
+def tell_outers(
+    state: State, kind: Literal["contribution", "version"], fragment: int, version: int = 0
+) -> list[Instruction]:
+    hint = Hint(broker_incarnation=state.incarnation, seq=0, kind=kind, fragment=fragment, version=version)
+    outers = (one for one in state.sessions if one.role == "outer" and not one.has_left)
+    return [sent for outer in outers for sent in state.send(outer.token, Channel.CONTROL, hint)]
+
+
+def announce_version(state: State, head: VersionInfo) -> list[Instruction]:
+    """Send a version that was just committed to the live workers, with each one's contribution status."""
+    assert state.record is not None
+    assert head.update is not None
+    assert head.recipe is not None
+    message = NewVersion(
+        head=VersionInfo(
+            fragment=head.fragment,
+            version=head.version,
+            parameters_digest=head.parameters_digest,
+            tokens_total=head.tokens_total,
+        ),
+        updates=(head.update,),
+        choices=choices_of(head.recipe),
+        sent_at=state.now,
+        run_state=None if state.record.cooldown_from is None else state.run_state,
+    )
+    holders = {one.id.learner for one in head.recipe.ingredients if one.base_version == head.version - 1}
+    instructions: list[Instruction] = []
+    for receiver, workers in _receivers(state):
+        rows: dict[str, Row | None] = {one.token: ledger.own_row(state.index, one.id, head.fragment) for one in workers}
+        own = (
+            message.changed(recipients=rows) if receiver.role == "relay" else message.changed(row=rows[receiver.token])
+        )
+        is_pushed = head.update.size_bytes <= PUSH_BYTES_MAX and any(one.id in holders for one in workers)
+        reads = state.downloads.push(receiver, own, state.now) if is_pushed else None
+        instructions += state.send(receiver.token, Channel.CONTROL, own) if reads is None else reads
+    return instructions
+
+
+def _receivers(state: State) -> list[tuple[Session, list[Session]]]:
+    """Group the live workers' sessions by the one that their messages go to: their own, or their relay's."""
+    sessions, live = list(state.sessions), state.membership.live
+    relays = {one.connections.get(Channel.CONTROL): one for one in sessions if one.role == "relay"}
+    groups: dict[str, tuple[Session, list[Session]]] = {}
+    for one in sessions:
+        is_live = one.role == "worker" and not one.has_left and one.id in live
+        if is_live and state.membership.is_current(one.id, one.incarnation):
+            receiver = relays.get(one.relay_connection) if one.via else one
+            if receiver is not None:
+                groups.setdefault(receiver.token, (receiver, []))[1].append(one)
+    return list(groups.values())
