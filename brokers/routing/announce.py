@@ -11,18 +11,22 @@ be lost, since clients also poll.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final, Literal
 
 from isles.brokers.base.events import Instruction
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger
 from isles.brokers.routing.state import State
+from isles.brokers.store.index import DamagedEntryError
 from isles.proto.messages import (
     PUSH_BYTES_MAX,
     Channel,
     Hint,
+    MergeRecord,
     NewVersion,
     Row,
+    SyncChoices,
     VersionInfo,
 )
 from isles.proto.rules.choices import choices_of
@@ -52,11 +56,21 @@ def tell_outers(
     return [sent for outer in outers for sent in state.send(outer.token, Channel.CONTROL, hint)]
 
 
-def announce_version(state: State, head: VersionInfo) -> list[Instruction]:
+def choices_at(state: State, head: VersionInfo) -> SyncChoices:
+    """Return the choices of a head. The index reads that without the merge inputs, which one of them depends on."""
+    version, choices = state.choices.get(head.fragment, (None, SyncChoices()))
+    if version != head.version:
+        with suppress(DamagedEntryError):  # no round needs the inputs any more
+            [head] = state.index.versions(head.fragment, head.version, 1, 0)
+        choices = choices_of(head.recipe)
+        state.choices[head.fragment] = head.version, choices
+    return choices
+
+
+def announce_version(state: State, head: VersionInfo, recipe: MergeRecord) -> list[Instruction]:
     """Send a version that was just committed to the live workers, with each one's contribution status."""
     assert state.record is not None
     assert head.update is not None
-    assert head.recipe is not None
     message = NewVersion(
         head=VersionInfo(
             fragment=head.fragment,
@@ -65,11 +79,11 @@ def announce_version(state: State, head: VersionInfo) -> list[Instruction]:
             tokens_total=head.tokens_total,
         ),
         updates=(head.update,),
-        choices=choices_of(head.recipe),
+        choices=choices_of(recipe),
         sent_at=state.now,
         run_state=None if state.record.cooldown_from is None else state.run_state,
     )
-    holders = {one.id.learner for one in head.recipe.ingredients if one.base_version == head.version - 1}
+    holders = {one.id.learner for one in recipe.ingredients if one.base_version == head.version - 1}
     instructions: list[Instruction] = []
     for receiver, workers in _receivers(state):
         rows: dict[str, Row | None] = {one.token: ledger.own_row(state.index, one.id, head.fragment) for one in workers}

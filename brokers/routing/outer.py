@@ -164,7 +164,7 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     )
     warned += state.alerts.record_fragments(state.ending.heads[: state.record.sync.num_fragments], state.unix)
     ended = state.review_ending()
-    told = [*tell_outers(state, "version", **where), *(announce_version(state, head) if head else ())]
+    told = [*tell_outers(state, "version", **where), *(announce_version(state, head, message.recipe) if head else ())]
     return [*reply(arrival, answer), *told, logged, *warned, *ended]
 
 

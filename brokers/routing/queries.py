@@ -15,6 +15,7 @@ from isles.brokers.core import ledger, retention, script_settings
 from isles.brokers.core.status import REPORTS_BYTES_MAX, make_status, make_store_info, with_end
 from isles.brokers.monitoring.alerts import WARNINGS_MAX
 from isles.brokers.monitoring.slow_rounds import interval_limit, round_times
+from isles.brokers.routing.announce import choices_at
 from isles.brokers.routing.quarantine import quarantine_infos
 from isles.brokers.routing.state import State
 from isles.proto.messages import (
@@ -38,7 +39,6 @@ from isles.proto.messages import (
     VersionReply,
 )
 from isles.proto.observability.validation import EVALUATOR
-from isles.proto.rules.choices import choices_of
 
 HISTORY_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
 """Size limit for the versions in one HISTORY reply. Extra requests are cheap; a large reply blocks the broker."""
@@ -57,7 +57,7 @@ def handle_ask_version(
     answer = retention.version_reply(state.index, message.fragment, message.base_version, row, state.damaged)
     if isinstance(answer, VersionReply):
         answer = state.chains.pin(session.token, message.base_version, answer, state.damaged, state.now)
-        answer = answer.changed(head=answer.head.changed(recipe=None), choices=choices_of(answer.head.recipe))
+        answer = answer.changed(head=answer.head.changed(recipe=None), choices=choices_at(state, answer.head))
     return respond(arrival, answer)
 
 

@@ -37,7 +37,7 @@ from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, shares_of
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
-from isles.proto.messages import Channel, Hint, Message, Pace, RunState, SyncCosts
+from isles.proto.messages import Channel, Hint, Message, Pace, RunState, SyncChoices, SyncCosts
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, RunRecord
@@ -78,6 +78,8 @@ class State:
     """The same blobs, by the key name that uploaded them to this process."""
     sync_requests: dict[int, tuple[int, float]] = field(default_factory=dict)
     """Fragment -> the head version and the time of its last sync request."""
+    choices: dict[int, tuple[int, SyncChoices]] = field(default_factory=dict)
+    """Fragment -> the last version that a client has asked for, with its choices."""
     chains: PinnedChains = field(default_factory=PinnedChains)
     access: AccessControl = field(default_factory=AccessControl)
     refusals: Refusals = field(default_factory=Refusals)
