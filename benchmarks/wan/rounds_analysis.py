@@ -159,6 +159,7 @@ def analyse(recording: Recording) -> Result:
         "rounds_per_fragment": sum(one["event"] == "round.committed" for one in events) / recording.fragments,
         "second_half_rounds_per_fragment": len(timeline.second_half("broker", "round.committed")) / recording.fragments,
         "deltas_per_round": statistics.fmean(len(one.deltas) for one in rounds),
+        "asked_per_round": sum(delta.asked_at < delta.taken_at for delta in others) / len(rounds),
         "opened_at_home": statistics.fmean(one.opener.worker == HOME for one in rounds),
         "opener_delay_steps": _spread(one.opener.delay_steps for one in rounds),
         "others_delay_steps": _spread(delta.delay_steps for delta in others),

@@ -28,7 +28,7 @@ def _summary(result: Result) -> Iterator[str]:
         f"{result['second_half_rounds_per_fragment']:.1f} in the second half. All other figures are of that half."
     )
     yield (
-        f"- Deltas per round: {result['deltas_per_round']:.1f}. "
+        f"- Deltas per round: {result['deltas_per_round']:.1f}, of which {result['asked_per_round']:.1f} on request. "
         f"The worker beside the broker opened {result['opened_at_home']:.0%} of the rounds."
     )
     yield (

@@ -65,6 +65,7 @@ def test_a_round_is_split_into_stages_and_a_link_into_kinds():
     assert list(result["stage_seconds"].values()) == [0.125, 0.125, 0.25, 0.5, 0.25, 0.75, 1, 0.5]
     assert (result["rounds_per_fragment"], result["second_half_rounds_per_fragment"]) == (2, 1)
     assert (result["opener_delay_steps"]["median"], result["others_delay_steps"]["median"]) == (21, 30)
+    assert result["asked_per_round"] == 1
     lines = list(report("one", result))
     assert "| All | 3.500 | 43.8 | 35.0 |" in lines
     assert "| Payloads | 1.00 | 1,000 |  |  | 74.1% |" in lines
@@ -76,7 +77,9 @@ def test_a_round_is_split_into_stages_and_a_link_into_kinds():
 def test_a_request_that_comes_after_the_delta_adds_no_time():
     from benchmarks.wan.rounds_analysis import analyse
 
-    assert list(analyse(one_round(asked_at=12.5))["stage_seconds"].values())[:4] == [0.125, 0.375, 0, 0.5]
+    result = analyse(one_round(asked_at=12.5))
+    assert list(result["stage_seconds"].values())[:4] == [0.125, 0.375, 0, 0.5]
+    assert result["asked_per_round"] == 0
 
 
 def test_a_run_without_a_whole_round_asks_for_more_time():
