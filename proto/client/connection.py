@@ -88,6 +88,11 @@ class Connection:
         """Current peer address if the connection can fail over or follows an invite, else empty."""
         return self._address()
 
+    @property
+    def num_resets(self) -> int:
+        """How often the control or bulk connection was replaced. What the broker sent unasked may then be lost."""
+        return self._transport.link.control_resets + self._transport.link.bulk_resets
+
     def start(self) -> None:
         """Send HELLO. Call again to re-read the state of the run."""
         self._execute(self.client.start(self._clock.now()))

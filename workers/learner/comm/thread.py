@@ -37,9 +37,7 @@ from isles.proto.messages import (
     Alive,
     AskHeads,
     AskSteps,
-    Contribution,
     Done,
-    Draws,
     Error,
     Expired,
     Head,
@@ -77,6 +75,7 @@ from isles.workers.learner.comm.queues import (
     RequestShards,
     SendReport,
 )
+from isles.workers.learner.comm.reporter import Reporter
 from isles.workers.learner.comm.run_watch import RunWatch
 from isles.workers.learner.comm.version_builder import BuiltVersion, VersionBuilder
 from isles.workers.learner.sync.costs import CostMeter
@@ -97,7 +96,7 @@ from isles.workers.learner.tensors.flat import FlatModel
 _Result = TypeVar("_Result")
 
 REFRESH_SECONDS: Final = 5.0
-"""Interval between polls of all heads. Bounds the delay that a lost notification causes."""
+"""Interval between polls of all heads. Bounds the delay that a lost notification or NEW_VERSION causes."""
 LOST_SECONDS: Final = 5.0
 """Silence after which the broker counts as lost: several heartbeats, and longer than one large chunk takes."""
 OFFER_AGAIN_SECONDS: Final = 5.0
@@ -106,9 +105,6 @@ OFFERS_MAX: Final = 24
 """Limit of such failures in a row. After two minutes the broker needs an operator."""
 STOP_SECONDS: Final = 10.0
 """Longest wait for the thread to exit; longer than encoding the largest fragment."""
-
-EAGER_CYCLES: Final = 2
-"""For this many contributions per fragment, each follows a report. The first rounds need every new measurement."""
 
 OFFER_AGAIN_CODES: Final = frozenset({"damaged", "internal", "not-initialised", "not-found", "unknown-session"})
 """Error codes for which the offer is not at fault."""
@@ -175,18 +171,10 @@ class CommThread:
         self._features = features
         self._codecs: dict[int, str] = {}
         """Fragment -> the automatic codec of its newest version."""
-        self._timed_report: tuple[Progress, float] | None = None
-        self._known_draws: Draws | None = None
-        """As in the session's last answered PROGRESS that had them."""
-        self._unreported: set[int] = set()
-        """The fragments that were offered since the last PROGRESS."""
-        self._cut_number = self._tokens_before_cut = 0
-        """As in PROGRESS."""
         self._work_seconds = 0.0
         """CPU time of the worker thread that no sample in `costs` includes yet."""
         self._counted_seconds = 0.0
         """This thread's CPU time at the last sample."""
-        self._unanswered_since: float | None = None
         self._lead = LeadLimited(0)
         self._shard_request = RequestShards(0, {})
         self.data_sample: dict[str, str] = {}
@@ -219,7 +207,9 @@ class CommThread:
         self._offer_again: dict[ContributionId, tuple[float, Offer]] = {}
         self._num_failed: dict[ContributionId, int] = {}
         """Consecutive offers that failed because of the broker."""
-        self._next_heartbeat = self._next_refresh = clock.now()
+        self._reporter = Reporter(connection, self._counters, self.costs, clock, len(flat.num_values))
+        self._next_refresh = clock.now()
+        self._num_resets = connection.num_resets
         self._last_seq: int | None = None
         self._lost_at: float | None = None
         self._is_stopping = False
@@ -267,7 +257,7 @@ class CommThread:
                 for _ in range(len(self._arrived)):
                     self._handle(self._arrived.popleft())
                 if not self._arrived:  # otherwise the reply may still be queued
-                    since = self._unanswered_since
+                    since = self._reporter.unanswered_since
                     self.is_connected = since is None or self._clock.now() - since <= LOST_SECONDS
                     self.watch.count_silence(since, self._clock.now())
                     if not self.is_connected:
@@ -298,8 +288,8 @@ class CommThread:
         done = self._worker.submit(timed)
         done.add_done_callback(lambda _: self._connection.wake())
         while not done.done():
-            self._heartbeat()
-            self._arrived += self._connection.poll(max(0.0, self._next_heartbeat - self._clock.now()))
+            self._reporter.beat()
+            self._arrived += self._connection.poll(max(0.0, self._reporter.due_at - self._clock.now()))
         return done.result()
 
     def _take_work_seconds(self) -> float:
@@ -327,15 +317,15 @@ class CommThread:
                 case AskSteps():
                     self._connection.ask(command)
                 case ReportProgress():
-                    self._report()
+                    self._reporter.send()
                 case SendReport():
                     self._connection.client.forget(lambda ask: isinstance(ask, Report) and not ask.settings)
                     self._connection.ask(command.report)
                 case PollRun():
-                    self._report()
+                    self._reporter.send()
                     self._ask_heads()
                 case LeaveRun():
-                    self._report()
+                    self._reporter.send()
                     self._connection.ask(Leave(untrained=self.untrained, unused_steps=self._unused_blocks()))
 
     def _unused_blocks(self) -> tuple[tuple[int, int], ...]:
@@ -369,8 +359,19 @@ class CommThread:
             self.costs.add("bytes_up", len(encoded.payload), named.fragment)
         self.mailbox.post(PayloadEncoded(named, is_zero=encoded is None), is_urgent=encoded is None)
         if encoded is not None:
-            is_whole = self._offer(encoded.contribution, encoded.payload)
-            self.costs.start("upload", begun, named.fragment, num_round_trips=1 if is_whole else 2)
+            sent = encoded.contribution
+            self._offer(offer := Offer(contribution=sent))
+            num_round_trips = 1 if self._connection.client.is_sent_whole(offer) else 2
+            self.costs.start("upload", begun, named.fragment, num_round_trips=num_round_trips)
+            self._log.debug(
+                "contribution.sent",
+                learner=self._learner,
+                fragment=named.fragment,
+                number=named.number,
+                base_version=sent.base_version,
+                tokens=sent.tokens,
+                bytes=len(encoded.payload),
+            )
 
     def _make_payload(self, command: Encode) -> Encoded | None:
         codec = self._codecs.get(command.take.fragment)
@@ -380,25 +381,10 @@ class CommThread:
         finally:
             self._deltas.release(command.take.id)
 
-    def _offer(self, contribution: Contribution, payload: bytes) -> bool:
-        """Offer a contribution, and return whether the payload went with the offer."""
-        offer, named, progress = Offer(contribution=contribution), contribution.id, self._progress()
-        is_private = progress.privacy is not None  # the broker must know of all steps in the work that it stores
-        is_early = named.number <= EAGER_CYCLES * len(self._flat.num_values)
-        if is_private or is_early or progress.is_draining or named.fragment in self._unreported:
-            self._report()
-        self._unreported.add(named.fragment)
-        self._connection.ask(offer, payload, is_ordered=is_private)
-        self._log.debug(
-            "contribution.sent",
-            learner=self._learner,
-            fragment=contribution.id.fragment,
-            number=contribution.id.number,
-            base_version=contribution.base_version,
-            tokens=contribution.tokens,
-            bytes=len(payload),
-        )
-        return self._connection.client.is_sent_whole(offer)
+    def _offer(self, offer: Offer) -> None:
+        named = offer.contribution.id
+        is_ordered = self._reporter.prepare_offer(named)
+        self._connection.ask(offer, self.payloads[named], is_ordered=is_ordered)
 
     def _forget(self, closed: ContributionId) -> None:
         self.payloads.pop(closed, None)
@@ -422,7 +408,7 @@ class CommThread:
                 self._handle_reply(ask, reply)
             case Refused(code=code, text=text):
                 raise refusal_error(code)(f"the broker at {self._address} refused this worker ({code}): " + text)
-        self._confirm_cut()
+        self._reporter.confirm_cut(self.watch.cut_number)
 
     def _deliver(self, built: BuiltVersion) -> None:
         """Advance the anchor, subtract this learner's contribution if it was merged, and post the version."""
@@ -451,13 +437,12 @@ class CommThread:
 
     def _note_announced(self, event: Announced) -> None:
         """Take the budget that comes with a new version, and time its download from the commit."""
-        version = event.version
-        self.watch.see_state(version.run_state)
-        fragment = version.head.fragment
-        if (
-            fragment < len(self._flat.num_values)
-            and (lag := version.head.version - self._versions.version(fragment)) > 0
-        ):
+        version, fragment = event.version, event.version.head.fragment
+        if (state := version.run_state) is not None:  # the rest may be stale, since ALIVE can overtake a payload
+            self.watch.see_budget(state.budget, state.budget_cuts)
+        if fragment >= len(self._flat.num_values):
+            return
+        if (lag := version.head.version - self._versions.version(fragment)) > 0:
             begun = self.costs.round_trips.earliest_arrival(version.sent_at, self._clock.now())
             num_requests = 2 if lag > 1 else int(not (event.is_pushed or version.is_at_relay))
             self.costs.start("download", begun, fragment, num_round_trips=num_requests)
@@ -490,14 +475,14 @@ class CommThread:
             case Offer(), Error():
                 self._handle_offer_error(ask, reply)
             case AskHeads(), Heads():
-                self._unanswered_since, self.is_connected = None, True
+                self._reporter.unanswered_since, self.is_connected = None, True
                 self.watch.see_heads(reply, self._clock.now())
                 self._compare(reply.heads, reply.rows)
             case Shards(), ShardsLeased():
                 self._handle_shards(ask, reply)
             case AskSteps(), StepsGranted():
                 self.step_block = ask.serial, reply
-                self._unanswered_since, self.is_connected = None, True
+                self._reporter.unanswered_since, self.is_connected = None, True
             case Progress(), Alive():
                 self._handle_alive(ask, reply)
             case Leave(), Done():
@@ -512,7 +497,7 @@ class CommThread:
             shard: cursor for shard, cursor in self._returning.items() if ask.returned.get(shard) != cursor
         }
         self._set_shards(reply.shards)
-        self._unanswered_since, self.is_connected = None, True
+        self._reporter.unanswered_since, self.is_connected = None, True
         request = self._shard_request
         if not self._returning and (ask.num_wanted, ask.groups) == (request.num_wanted, request.groups):
             self.answered_request = request
@@ -520,10 +505,8 @@ class CommThread:
     def _handle_alive(self, report: Progress, alive: Alive) -> None:
         if alive.draw_conflict:
             raise conflict_error(self._learner, alive.draw_conflict, self._ordered_set())
-        if self._timed_report is not None and self._timed_report[0] is report:
-            self.costs.round_trips.add(self._timed_report[1], self._clock.now(), alive.sent_at)
-        self._known_draws = report.draws or self._known_draws
-        self._unanswered_since, self.is_connected = None, True
+        self._reporter.see_answer(report, alive)
+        self._reporter.unanswered_since, self.is_connected = None, True
         self.watch.see_state(alive.run_state)
         self.watch.validates_for_site = alive.validates_for_site
         self.watch.pace = alive.pace
@@ -570,7 +553,7 @@ class CommThread:
                 "worker; it resumes from its checkpoint."
             )
         self.costs.cancel_all()
-        self._known_draws = None
+        self._reporter.begin_session()
         self.watch.see_record(welcome.run_record)
         if self.watch.rollbacks:
             self.mailbox.post(RolledBack(self.watch.rollbacks[-1].versions))
@@ -607,7 +590,10 @@ class CommThread:
                 self._versions.want(head.fragment)
         for row in (row for row in rows if row.state != "pending"):
             fragment = row.id.fragment
-            if fragment < len(self._flat.num_values) and self._settled.get(fragment) != row.id:
+            if fragment >= len(self._flat.num_values) or self._settled.get(fragment) == row.id:
+                continue
+            is_coming = self._versions.version(fragment) < (row.settled_in or 0) <= self._versions.expected(fragment)
+            if not (is_coming and row.state == "merged"):
                 self._versions.want(fragment)
 
     # ------------------------------------------------------------------------------------------------------------ time
@@ -615,39 +601,17 @@ class CommThread:
     def _seconds_until_due(self) -> float:
         if self._arrived or not self._commands.empty():
             return 0.0
-        due = min([self._next_heartbeat, self._next_refresh, *(at for at, _ in self._offer_again.values())])
+        due = min([self._reporter.due_at, self._next_refresh, *(at for at, _ in self._offer_again.values())])
         return max(0.0, due - self._clock.now())
 
-    def _report(self) -> Progress:
-        """Send the newest counters, and return the message."""
-        if self._unanswered_since is None:
-            self._unanswered_since = self._clock.now()
-        report = self._progress().changed(costs=self.costs.report(), is_validating=self.is_validating)
-        report = report.changed(cut_number=self._cut_number, tokens_before_cut=self._tokens_before_cut)
-        if report.draws == self._known_draws:
-            report = report.changed(draws=None)
-        self._unreported.clear()
-        self._connection.ask(report)
-        return report
-
-    def _confirm_cut(self) -> None:
-        """Report a new budget cut at once. Until then, the broker takes all work for work at the old rate."""
-        if self.watch.cut_number != self._cut_number:
-            self._cut_number, self._tokens_before_cut = self.watch.cut_number, self._progress().tokens
-            self._report()
-
-    def _heartbeat(self) -> None:
-        now = self._clock.now()
-        if now >= self._next_heartbeat:
-            self._next_heartbeat = now + self._connection.client.limits.heartbeat_seconds
-            self._connection.client.supersede(Progress)  # a round trip may be longer than a heartbeat
-            self._timed_report = self._report(), now
+    def _counters(self) -> Progress:
+        return self._progress().changed(is_validating=self.is_validating)
 
     def _run_timers(self) -> None:
-        self._heartbeat()
+        self._reporter.beat()
         now = self._clock.now()
-        if now >= self._next_refresh:
-            self._next_refresh = now + REFRESH_SECONDS
+        if now >= self._next_refresh or self._num_resets != self._connection.num_resets:  # which may lose a version
+            self._next_refresh, self._num_resets = now + REFRESH_SECONDS, self._connection.num_resets
             self._log_dropped()
             self._ask_heads()
             if len(self.shards) < self._shard_request.num_wanted and not self._connection.client.is_asking(Shards):
@@ -655,7 +619,7 @@ class CommThread:
         for named, (at, offer) in list(self._offer_again.items()):
             if now >= at:
                 del self._offer_again[named]
-                self._connection.ask(offer, self.payloads[named])
+                self._offer(offer)
 
     def _log_dropped(self) -> None:
         if self._lost_at is None and (dropped := self._connection.take_dropped()):  # not during an outage

@@ -4,6 +4,9 @@
 
 v is the cached version or a full snapshot. Updates are added in order in fp32, as in the outer, so all learners hold
 identical bits; the head's digest verifies this. If one starting point fails, the next request uses the other.
+
+NEW_VERSION and a reply may overtake each other. The contribution status in NEW_VERSION is that of the commit, so it is
+newer than in any reply with an older head, and no newer than in one with the same head.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from isles.proto.client.protocol import Announced, Answered, Fetched, FetchFaile
 from isles.proto.codec.dispatch import uses_kernels
 from isles.proto.codec.torch_codec import add_decoded, decode
 from isles.proto.errors import PayloadError
-from isles.proto.messages import AskVersion, BlobRef, Row, SyncChoices, VersionReply
+from isles.proto.messages import AskVersion, BlobRef, NewVersion, Row, SyncChoices, VersionReply
 from isles.proto.observability.logs import Logger
 from isles.workers.learner.comm.global_parameters import parameters_digest, payload_bytes_max
 from isles.workers.learner.sync.delta_buffers import CachedVersion
@@ -56,7 +59,7 @@ def run_inline(call: Callable[[], _Result], /) -> _Result:
 
 @dataclass(frozen=True, slots=True)
 class BuiltVersion:
-    """A built version, with the learner's contribution status from the same VERSION reply."""
+    """A built version, with the learner's contribution status from the same message."""
 
     fragment: int
     held: CachedVersion
@@ -102,6 +105,8 @@ class _Track:
     needs_checkpoint: bool = False
     """Whether the last chain started from the cached version and failed."""
     chain: _UpdateChain | None = None
+    announced: NewVersion | None = None
+    """The last NEW_VERSION that was followed during the request in flight."""
     catch_up: tuple[float, int] | None = None
     """Start time and bytes of the last chain, if it was long and the next request follows it at once."""
 
@@ -155,7 +160,7 @@ class VersionBuilder:
         if track.is_busy:
             track.is_wanted_again = True
             return
-        track.is_asking, track.is_wanted_again = True, False
+        track.is_asking, track.is_wanted_again, track.announced = True, False, None
         base = None if track.held is None or track.needs_checkpoint else track.held.version
         self._connection.ask(AskVersion(fragment=fragment, base_version=base))
 
@@ -206,11 +211,12 @@ class VersionBuilder:
     def _handle_announced(self, track: _Track, event: Announced) -> None:
         """Follow a new version without a request, if it is the next one."""
         reply, held = event.version, track.held
-        if held is not None and reply.head.version <= held.version:
+        if reply.head.version <= self.expected(track.fragment):
             return
         if held is None or reply.head.version > held.version + 1 or track.chain is not None or track.needs_checkpoint:
             self.want(track.fragment)
             return
+        track.announced = reply
         track.chain = _UpdateChain(reply, deque(reply.updates), held.values, num_requested=int(event.is_pushed))
         if not event.is_pushed:
             self._waiting.append((track, track.chain))
@@ -220,9 +226,11 @@ class VersionBuilder:
         catch_up, track.catch_up = track.catch_up, None
         if not isinstance(reply, VersionReply) or reply.head.fragment != track.fragment:
             return []
-        is_overtaken = ask.base_version is not None and ask.base_version < self.version(track.fragment)
-        if track.chain is not None or is_overtaken:  # by NEW_VERSION
-            self.want(track.fragment)
+        if (announced := track.announced) is not None:
+            lead = reply.head.version - announced.head.version
+            has_news = lead > 0 or (lead == 0 and reply.row != announced.row)
+            if has_news or track.is_wanted_again or track.needs_checkpoint:
+                self.want(track.fragment)
             return []
         if track.held is not None and reply.head.version <= track.held.version and not track.needs_checkpoint:
             # An older head comes from another store, so its contribution status does not apply.

@@ -46,13 +46,17 @@ class FakeConnection:
         self.client = Client(Hello(role="worker", id="us-0", incarnation="aaaaaaaa", run="toy"))
         self.asked: list[Message] = []
         self.payloads: list[bytes | None] = []
-        self.num_wakes = 0
+        self.is_ordered = False
+        """As in the last request."""
+        self.fetched: list[BlobRef] = []
+        self.num_wakes = self.num_resets = 0
         self.dropped: dict[str, int] = {}
         self.address = ""
         self.is_closed = False
 
-    def ask(self, message: Message, payload: bytes | None = None) -> None:
+    def ask(self, message: Message, payload: bytes | None = None, *, is_ordered: bool = False) -> None:
         self.asked.append(message)
+        self.is_ordered = is_ordered
         self.payloads.append(payload)
 
     def take(self, kind: type[Message]) -> list[Any]:
@@ -62,7 +66,7 @@ class FakeConnection:
         return found
 
     def fetch(self, blob: BlobRef, *, bytes_max: int) -> None:
-        """Do nothing; the test delivers the blob."""
+        self.fetched.append(blob)
 
     def take_dropped(self) -> dict[str, int]:
         dropped, self.dropped = self.dropped, {}
@@ -141,8 +145,8 @@ class Harness:
             self.answer(ask, VersionReply(head=head))
         return [ask.fragment for ask in asks]
 
-    def encode(self, theta: torch.Tensor, fragment: int = 0, tokens: int = 30) -> None:
-        instruction = SubmitDelta(fragment, ID._replace(fragment=fragment), 3, tokens, 3, 1.5, {4: 9})
+    def encode(self, theta: torch.Tensor, fragment: int = 0, tokens: int = 30, number: int = 1) -> None:
+        instruction = SubmitDelta(fragment, ID._replace(fragment=fragment, number=number), 3, tokens, 3, 1.5, {4: 9})
         delta = PendingDelta(torch.zeros(self.flat.num_values[fragment]))
         self.submit(Encode(instruction, delta, theta))
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from isles.proto.client.connection import Connection
-from isles.proto.client.protocol import Answered, Fetched, Refused
+from isles.proto.client.protocol import Announced, Answered, Fetched, Refused
 from isles.proto.client.protocol import Welcomed as ClientWelcomed
 from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.errors import FencedError, IslesError, RefusedError
@@ -21,6 +21,7 @@ from isles.proto.messages import (
     AskVersion,
     BlobRef,
     Done,
+    Draws,
     Error,
     Expired,
     Head,
@@ -28,13 +29,16 @@ from isles.proto.messages import (
     Hello,
     Leave,
     Limits,
+    NewVersion,
     Offer,
+    PrivacyReport,
     Progress,
     Rejected,
     Row,
     RunState,
     Shards,
     ShardsLeased,
+    SyncChoices,
     SyncCosts,
     VersionInfo,
     VersionReply,
@@ -168,22 +172,33 @@ def test_conflicting_offer_stops_the_learner_with_the_brokers_message(harness: A
 # -------------------------------------------------------------------------------------------- notifications and heads
 
 
-def test_only_another_learners_contribution_requests_a_sync(harness: Any) -> None:
-    harness.notify("contribution", 1, fragment=1, version=3, learner="us-0")
+def test_only_another_learners_request_starts_a_sync(harness: Any) -> None:
+    harness.notify("request", 1, fragment=1, version=3, learner="us-0")
     assert harness.comm_thread.mailbox.take() == []
-    harness.notify("contribution", 2, fragment=1, version=3, learner="eu-0")
+    harness.notify("request", 2, fragment=1, version=3, learner="eu-0")
     assert harness.comm_thread.mailbox.take() == [SyncRequested(1, 3)]
 
 
-def test_version_and_settlement_notifications_fetch_the_version(harness: Any) -> None:
-    harness.notify("version", 1, fragment=1, version=3)
+def test_a_request_on_a_missed_version_and_an_own_rejection_fetch_the_version(harness: Any) -> None:
+    harness.notify("request", 1, fragment=1, version=3)
     assert harness.fetched_fragments() == []
-    harness.notify("version", 2, fragment=1, version=4)
+    harness.notify("request", 2, fragment=1, version=4)
     assert harness.fetched_fragments() == [1]
-    harness.notify("settled", 3, fragment=0)
-    assert harness.fetched_fragments() == [0]
-    harness.notify("version", 4, fragment=99, version=4)
+    harness.notify("settled", 3, fragment=0, learner="eu-0")
     assert harness.fetched_fragments() == []
+    harness.notify("settled", 4, fragment=0, learner="us-0")
+    assert harness.fetched_fragments() == [0]
+    harness.notify("request", 5, fragment=99, version=4)
+    assert harness.fetched_fragments() == []
+
+
+def test_a_reset_connection_polls_all_heads_at_once(harness):
+    harness.pass_time(0.0)
+    harness.connection.take(AskHeads)
+    harness.connection.num_resets += 1
+    for _ in range(3):
+        harness.pass_time(0.1)
+    assert len(harness.connection.take(AskHeads)) == 1
 
 
 def test_gap_in_notifications_polls_all_heads(harness: Any) -> None:
@@ -252,6 +267,129 @@ def test_contribution_dropped_during_a_build_is_not_subtracted(make_harness: Any
     assert torch.equal(delta, torch.zeros(count))
 
 
+# ---------------------------------------------------------------------------------------------------- pushed versions
+
+MERGED = Row(id=ID, state="merged", settled_in=4)
+
+
+def announce(harness, *, is_pushed=True, **fields):
+    """Announce version 4, which merges this learner's contribution. Return a function that delivers its update."""
+    count = harness.flat.num_values[0]
+    update = encode("int8", torch.ones(count))
+    blob = BlobRef(digest=digest_of(update), size_bytes=len(update))
+    head = VersionInfo(fragment=0, version=4, parameters_digest=parameters_digest(decode(update, num_values=count)))
+    harness.comm_thread._handle(Announced(NewVersion(head=head, updates=(blob,), row=MERGED, **fields), is_pushed))
+    return partial(harness.comm_thread._handle, Fetched(blob, bytearray(update)))
+
+
+def test_a_pushed_version_is_applied_without_any_request(make_harness):
+    count = make_harness().flat.num_values[0]
+    payload = encode("int8", torch.linspace(0.5, 1.0, count))
+    harness = make_harness(payloads={ID: payload})
+    announce(harness, choices=SyncChoices(interval_steps=24, merge_rule="whitened", decay_lengthening=3.0))()
+    assert (harness.connection.asked, harness.connection.fetched) == ([], [])
+    assert harness.comm_thread.mailbox.take() == [VersionArrived(0, 4, MERGED, 0, 24, is_whitened=True)]
+    assert harness.comm_thread.decay_lengthening == 3.0
+    delta = harness.deltas.snapshots()[0].contribution(torch.zeros(count))
+    assert torch.equal(delta, -decode(payload, num_values=count))
+
+
+def test_a_poll_asks_for_nothing_that_is_being_pushed(harness):
+    deliver = announce(harness)
+    heads = Heads(broker_incarnation="bbbbbbbb", seq=1, heads=(Head(fragment=0, version=4),), rows=(MERGED,))
+    harness.answer(AskHeads(), heads)
+    harness.notify("request", fragment=0, version=4, learner="eu-0")
+    deliver()
+    harness.answer(AskHeads(), heads)
+    assert harness.connection.asked == []
+
+
+def test_a_version_of_an_unknown_fragment_is_ignored(harness):
+    head = VersionInfo(fragment=99, version=4, parameters_digest="0" * 64)
+    version = NewVersion(head=head, updates=(BlobRef(digest="0" * 64, size_bytes=1),))
+    harness.comm_thread._handle(Announced(version, is_pushed=False))
+    assert (harness.connection.asked, harness.connection.fetched) == ([], [])
+
+
+def test_a_cooldowns_budget_is_known_before_its_version(harness):
+    cut = BudgetCut(number=3, before=1000, after=330, start=300, position=0.3, cooldown_from=0.3)
+    announce(harness, run_state=RunState(budget=Budget(tokens=330), budget_cuts=(cut,)))
+    assert harness.comm_thread.watch.budget == (Budget(tokens=330), (cut,))
+
+
+def test_a_late_version_does_not_reopen_a_run_that_has_stopped_early(harness):
+    running = RunState(budget=Budget(tokens=330))
+    harness.answer(Progress(), Alive(run_state=running.changed(is_finished=True, is_stopped_early=True)))
+    announce(harness, run_state=running)
+    assert harness.comm_thread.watch.state.is_stopped_early
+
+
+@pytest.mark.parametrize(("is_pushed", "payload_seconds"), [(True, 3.0), (False, 2.75)])
+def test_a_download_includes_its_wait_in_the_links_queue(harness, is_pushed, payload_seconds):
+    harness.pass_time(0.0)
+    harness.clock.advance(0.25)
+    harness.answer(*harness.connection.take(Progress), Alive(sent_at=1000.0))
+    harness.clock.advance(7.0)
+    deliver = announce(harness, is_pushed=is_pushed, sent_at=1005.0)  # two seconds slower than the heartbeat
+    harness.clock.advance(1.0)
+    deliver()
+    costs = harness.comm_thread.costs.report()
+    assert (costs.download_seconds, costs.payload_seconds) == (3.0, payload_seconds)
+
+
+# ------------------------------------------------------------------------------------------------------------- reports
+
+
+def send_offers(harness, *fragments, first=100):
+    """Contribute to these fragments, and return the kinds of the messages."""
+    for number, fragment in enumerate(fragments, first):
+        harness.encode(torch.ones(harness.flat.num_values[fragment]), fragment, number=number)
+    asked, harness.connection.asked = harness.connection.asked, []
+    return [type(message) for message in asked]
+
+
+def test_only_the_first_offers_and_one_in_each_cycle_follow_a_report(harness):
+    assert send_offers(harness, 0, 1, 0, 1, first=1) == [Progress, Offer] * 4
+    assert send_offers(harness, 0, 1, 0, 1) == [Offer, Progress, Offer, Offer, Progress, Offer]
+    assert not harness.connection.is_ordered
+
+
+def test_each_offer_of_a_drain_follows_a_report(harness):
+    harness.comm_thread._progress = partial(Progress, is_draining=True)
+    assert send_offers(harness, 0, 1) == [Progress, Offer] * 2
+
+
+def test_private_work_never_overtakes_the_report_of_its_steps(harness):
+    privacy = PrivacyReport(ledger="dddddddd", steps=3, epsilon=1.0, delta=1e-5)
+    harness.comm_thread._progress = partial(Progress, privacy=privacy)
+    harness.encode(torch.ones(harness.flat.num_values[0]), number=100)
+    report, offer = harness.connection.asked
+    assert (type(report), type(offer), harness.connection.is_ordered) == (Progress, Offer, True)
+    harness.answer(offer, Error(code="internal", text="a mistake"))
+    harness.pass_time(10.0)
+    assert (harness.connection.asked[-1], harness.connection.is_ordered) == (offer, True)
+
+
+def test_draws_are_sent_until_they_are_answered_and_again_in_a_new_session(harness):
+    def report():
+        harness.submit(ReportProgress())
+        return harness.connection.take(Progress)[0]
+
+    draws, later = Draws(batches=(1,)), Draws(batches=(1, 2))
+    harness.comm_thread._progress = partial(Progress, draws=draws)
+    assert report().draws == draws
+    for expected in (draws, None, None):
+        sent = report()
+        assert sent.draws == expected
+        harness.answer(sent, Alive())
+    harness.comm_thread._handle(ClientWelcomed(make_welcome(run_record=make_record(SYNC))))
+    sent = report()
+    assert sent.draws == draws
+    harness.answer(sent, Alive())
+    harness.comm_thread._progress = partial(Progress, draws=later)
+    assert report().draws == later
+
+
 # ------------------------------------------------------------------------------------------------------ time and broker
 
 
@@ -281,8 +419,9 @@ def test_progress_reports_the_measured_link_times(harness):
     harness.clock.advance(0.5)
     harness.answer(*harness.connection.take(Offer), Accepted(id=ID))
     harness.comm_thread.mailbox.take()
-    harness.notify("version", 1, fragment=0, version=4)
-    deliver_own_version(harness, lambda: harness.clock.advance(2.0))
+    deliver = announce(harness, sent_at=0.5)
+    harness.clock.advance(2.0)
+    deliver()
     harness.pass_time(1.0)
     costs = harness.connection.take(Progress)[-1].costs
     assert (costs.round_trip_seconds, costs.upload_seconds, costs.download_seconds) == (0.25, 0.75, 2.0)

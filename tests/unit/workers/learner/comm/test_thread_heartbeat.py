@@ -228,7 +228,7 @@ def test_notifications_during_encoding_are_handled_afterwards_in_order(harness: 
     harness.comm_thread.submit(Encode(instruction, PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)))
     harness.serve(lambda: harness.work.num_submitted == 1)
     for seq in range(1, 4):
-        hint = Hint(broker_incarnation="bb" * 8, seq=seq, kind="contribution", version=seq, learner="eu-0")
+        hint = Hint(broker_incarnation="bb" * 8, seq=seq, kind="request", version=seq, learner="eu-0")
         harness.broker.publish(pack(hint))
     harness.await_heartbeats()
     assert harness.comm_thread.mailbox.take() == []

@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 import torch
 
-from isles.proto.client.protocol import Answered, Fetched, FetchFailed
+from isles.proto.client.protocol import Announced, Answered, Fetched, FetchFailed
 from isles.proto.codec.torch_codec import decode, encode
-from isles.proto.messages import AskVersion, BlobRef, Error, Message, VersionInfo, VersionReply
+from isles.proto.messages import AskVersion, BlobRef, Error, Message, NewVersion, Row, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.comm.global_parameters import parameters_digest
@@ -357,3 +358,123 @@ def test_a_joiner_warns_if_the_run_outpaces_its_download(seconds, update_bytes, 
     deliver(builder, encode("fp32", history.values[0]))
     answer(builder, connection, history.reply(5, 0, update=blob_of(bytes(update_bytes))))
     assert log.events() == events
+
+
+# ---------------------------------------------------------------------------------------------------- pushed versions
+
+PENDING = Row(id=ContributionId("us-0", 0, "aaaaaaaa", 1), state="pending")
+REJECTED = PENDING.changed(state="rejected", reason="norm")
+MERGED = PENDING.changed(state="merged", settled_in=1)
+
+
+@pytest.fixture
+def pushed():
+    """Return a builder that holds version 0, its connection, the history, and a function that announces a version."""
+    history = History()
+    builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
+
+    def announce(version, row=None, is_pushed=True):
+        message = NewVersion(head=history.info(version), updates=(blob_of(history.updates[version]),), row=row)
+        assert builder.handle(Announced(message, is_pushed)) == []
+
+    return builder, connection, history, announce
+
+
+@pytest.mark.parametrize("is_pushed", [True, False])
+def test_the_next_version_needs_no_request_and_a_pushed_one_no_fetch(pushed, is_pushed):
+    builder, connection, history, announce = pushed
+    for version in (1, 2):
+        for _ in range(2):
+            announce(version, MERGED, is_pushed)
+        (built,) = deliver(builder, history.updates[version])
+        assert torch.equal(built.held.values, history.values[version])
+        assert built.row == MERGED
+    assert connection.asked == []
+    assert connection.fetched == ([] if is_pushed else [blob_of(one) for one in history.updates[1:3]])
+
+
+def test_a_version_after_a_lost_one_is_requested_with_it(pushed):
+    builder, connection, history, announce = pushed
+    announce(2)
+    assert deliver(builder, history.updates[2]) == []
+    answer(builder, connection, history.reply(2, 0))
+    *_, (built,) = (deliver(builder, one) for one in history.updates[1:3])
+    assert torch.equal(built.held.values, history.values[2])
+
+
+def test_a_version_that_is_announced_during_a_download_is_requested_after_it(pushed):
+    builder, connection, history, announce = pushed
+    announce(1)
+    announce(2)
+    assert connection.asked == []
+    deliver(builder, history.updates[1])
+    assert [ask.base_version for ask in connection.asked] == [1]
+
+
+def test_a_version_that_is_announced_to_a_joiner_is_requested_after_its_snapshot():
+    history, (builder, connection, _) = History(), make()
+    builder.want(0)
+    builder.handle(Announced(NewVersion(head=history.info(1), updates=(blob_of(history.updates[1]),)), is_pushed=True))
+    assert deliver(builder, history.updates[1]) == []
+    answer(builder, connection, history.reply(0, None))
+    deliver(builder, encode("fp32", history.values[0]))
+    assert [ask.base_version for ask in connection.asked] == [None, 0]
+
+
+@pytest.mark.parametrize("is_built_first", [False, True])
+@pytest.mark.parametrize(
+    ("row", "head", "replied", "is_asked_again"),
+    [
+        (MERGED, 0, PENDING, False),
+        (MERGED, 1, MERGED, False),
+        (PENDING, 1, REJECTED, True),
+        (PENDING, 2, PENDING, True),
+    ],
+    ids=["older", "same", "newer status", "newer version"],
+)
+def test_an_overtaken_reply_never_wins_and_is_repeated_only_for_news(
+    pushed, is_built_first, row, head, replied, is_asked_again
+):
+    builder, connection, history, announce = pushed
+    builder.want(0)
+    announce(1, row)
+    steps = [
+        lambda: answer(builder, connection, history.reply(head, 0).changed(row=replied)),
+        lambda: deliver(builder, history.updates[1]),
+    ]
+    built = [one for step in (steps[::-1] if is_built_first else steps) for one in step()]
+    assert [(one.held.version, one.row) for one in built] == [(1, row)]
+    assert [ask.base_version for ask in connection.asked] == ([0, 1] if is_asked_again else [0])
+
+
+def test_a_wish_during_an_overtaken_request_is_not_lost(pushed):
+    builder, connection, history, announce = pushed
+    for _ in range(2):
+        builder.want(0)
+    announce(1, PENDING)
+    deliver(builder, history.updates[1])
+    answer(builder, connection, history.reply(0, 0))
+    (built,) = answer(builder, connection, history.reply(1, 1).changed(row=REJECTED))
+    assert built.row == REJECTED
+
+
+def test_a_late_announcement_does_not_replace_the_status_of_a_reply(pushed):
+    builder, connection, history, announce = pushed
+    builder.want(0)
+    answer(builder, connection, history.reply(1, 0).changed(row=REJECTED))
+    announce(1, PENDING)
+    (built,) = deliver(builder, history.updates[1])
+    announce(1, PENDING)
+    assert (built.row, len(connection.asked)) == (REJECTED, 1)
+
+
+def test_a_failed_push_falls_back_to_a_snapshot(pushed):
+    builder, connection, history, announce = pushed
+    builder.want(0)
+    announce(1)
+    builder.handle(FetchFailed(blob_of(history.updates[1]), "damaged"))
+    answer(builder, connection, history.reply(0, 0))
+    assert [ask.base_version for ask in connection.asked] == [0, None]
+    answer(builder, connection, history.reply(1, None))
+    (built,) = deliver(builder, encode("fp32", history.values[1]))
+    assert torch.equal(built.held.values, history.values[1])
