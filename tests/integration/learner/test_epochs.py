@@ -191,9 +191,9 @@ def test_a_disconnected_worker_goes_on(make_cluster, monkeypatch):
 def test_a_broker_that_ignores_the_new_fields_still_gives_exact_epochs(make_cluster, monkeypatch):
     ask, defaults = Connection.ask, {Shards: {"num_shards": 0}, Progress: {"unmerged": ()}}
 
-    def ask_without_new_fields(self, message, *rest):
+    def ask_without_new_fields(self, message, *rest, **options):
         fields = defaults.get(type(message))
-        return ask(self, message.changed(**fields) if fields else message, *rest)
+        return ask(self, message.changed(**fields) if fields else message, *rest, **options)
 
     monkeypatch.setattr(Connection, "ask", ask_without_new_fields)
     cluster = make_cluster()

@@ -156,10 +156,10 @@ def test_a_stale_checkpoint_needs_only_the_missed_updates(cluster, tmp_path, mon
         elsewhere.train_to(max(first.learner.versions.values()) + 1)
     bases, ask = {}, Client.ask
 
-    def note_base(client, message, *rest):
+    def note_base(client, message, *rest, **options):
         if client.hello.role == "worker" and isinstance(message, AskVersion):
             bases.setdefault(message.fragment, message.base_version)
-        return ask(client, message, *rest)
+        return ask(client, message, *rest, **options)
 
     monkeypatch.setattr(Client, "ask", note_base)
     with cluster.make(seed=9, checkpoint_dir=tmp_path) as restarted, cluster.make("us-1") as new:

@@ -17,8 +17,8 @@ SYNC = SyncSettings()
 
 
 def measured(upload, download=0.0, round_trip=0.0):
-    """Return the costs that a worker reports for these transfer times of each of four fragments."""
-    up, down = (max(0.0, seconds - 2 * round_trip) for seconds in (upload, download))
+    """Return the costs that a worker reports for these transfer times of each of four small fragments."""
+    up, down = max(0.0, upload - round_trip), download
     return SyncCosts(
         round_trip_seconds=round_trip,
         upload_seconds=upload,
@@ -28,7 +28,9 @@ def measured(upload, download=0.0, round_trip=0.0):
     )
 
 
-FAR = measured(0.5, 0.5, round_trip=0.25)
+FAR = measured(0.75, round_trip=0.75)
+LARGE = {"round_trip_seconds": 0.75, "round_trips": 3, "link_seconds": 0.0, "payload_seconds": 0.0}
+"""Payloads that wait for a grant and a fetch, on a fast link."""
 SLOW_STEPS = {"step_seconds": 2, "costs": FAR}
 
 
@@ -78,7 +80,8 @@ def commit(harness, rows, learners, seconds=0.0):
         ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}}, (67, "overhead")),
         ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}, "progress": 0}, (34, "overhead")),
         ({"last": {"costs": FAR}, "progress": 0}, (30, "link")),
-        ({"last": {"costs": measured(0.5, 2.5, round_trip=0.25)}}, (100, "link")),
+        ({"last": {"costs": measured(0.75, 2, round_trip=0.75)}}, (100, "link")),
+        ({"last": {"costs": measured(1.5, 0.75).changed(**LARGE)}, "progress": 0}, (60, "link")),
         ({"every": {"costs": FAR}, "last": {"step_seconds": 0.05}}, (60, "link")),
         ({"every": SLOW_STEPS, "last": {"costs": measured(99)}, "progress": 0}, (25, "link")),
         ({"every": SLOW_STEPS, "last": {"costs": measured(99)}, "count": 2}, (248, "link")),
@@ -103,8 +106,8 @@ def test_a_slower_link_never_shortens_the_interval(choose, count):
 
 def link(mbit, bits=1.35, round_trip=0.0):
     """Return the situation of a model of a million values in four fragments, measured with payloads of `bits`."""
-    seconds = 2 * round_trip + bits / 4 / mbit
-    costs = measured(seconds, seconds, round_trip)
+    seconds = bits / 4 / mbit
+    costs = measured(round_trip + seconds, seconds, round_trip)
     return {"every": {"costs": costs.changed(cycle_bytes=round(bits * 10**6 / 8))}, "num_model_values": 10**6}
 
 
@@ -115,7 +118,7 @@ def link(mbit, bits=1.35, round_trip=0.0):
         (1000, 0, {}, "step0.5"),
         (1000, 0, {"steps": 600, "progress": 0}, "step0.9"),
         (1000, 0, {"steps": 60}, "step1.5"),
-        (1000, 1, {"steps": 600}, "step0.5"),
+        (1000, 3, {"steps": 600}, "step0.5"),
         (0.9, 0, {}, "step1"),
         (0.1, 0, {}, "step1.5"),
         (1000, 0, {"bandwidth_mbit": 0.1}, "step1.5"),

@@ -85,7 +85,7 @@ def test_a_link_carries_each_fragment_once(make_outer, make_learner, make_contri
     meter, now = CostMeter(sizes, shares_cpu=False), 0
     for fragment, size in enumerate(sizes):
         now += SECONDS_PER_VALUE * size
-        meter.start("download", 0, fragment)
+        meter.start("download", 0, fragment, num_round_trips=0)
         meter.stop("download", now, fragment)
     names = [f"l{number}" for number in range(num_learners)]
     learners = [make_learner(name, costs=meter.report()) for name in names]

@@ -87,7 +87,8 @@ def test_stragglers_become_members_at_once_when_the_fast_learner_leaves():
         ({"link_seconds": 8.0, "payload_seconds": 1.5}, 8),  # the transfers queued behind other fragments
         ({"link_seconds": 10.0, "payload_seconds": 30.0}, 20),  # one fragment holds the model
         ({}, 20),  # the link is not measured yet
-        ({"link_seconds": 0.0, "round_trip_seconds": 6.0}, 24),
+        ({"link_seconds": 0.0, "round_trip_seconds": 6.0}, 6),
+        ({"link_seconds": 0.0, "round_trip_seconds": 6.0, "round_trips": 4}, 24),
     ],
 )
 def test_a_queue_is_no_part_of_a_links_delay(costs, seconds):
