@@ -274,6 +274,8 @@ class Client:
             self._uploads.whole.clear()
             for download in self._downloads.values():
                 download.deadline = now
+            if not self._downloads and self.hello.role in ("worker", "relay"):  # pushes need the new connection
+                return [*self.tick(now), *self._send(Channel.BULK, Credit(transfer=0, offset=0))]
         return self.tick(now)
 
     def forget(self, is_unwanted: Callable[[Message], bool]) -> None:

@@ -467,6 +467,11 @@ def test_a_reset_resumes_transfers_at_once_and_only_once():
     assert client.follow(LinkState(bulk_resets=1), 0.0) == []
 
 
+def test_an_idle_worker_shows_the_broker_its_new_bulk_connection():
+    [send] = joined(make_client()).follow(LinkState(bulk_resets=1), 0.0)
+    assert (send.channel, type(send.message)) == (Channel.BULK, Credit)
+
+
 def test_the_heartbeat_reports_a_closed_bulk_port_and_an_upload_that_stands_still():
     client, upload, _ = transferring()
 
