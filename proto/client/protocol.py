@@ -58,7 +58,7 @@ from isles.proto.runtime.dataclass import value
 from isles.proto.transport.link_state import LinkState
 
 RETRY_SECONDS: Final = 1.0
-"""Initial retry delay. Doubles up to RETRY_SECONDS_MAX."""
+"""Initial retry delay, unless twice the uploads' recent round trip is longer. Doubles up to RETRY_SECONDS_MAX."""
 RETRY_SECONDS_MAX: Final = 8.0
 JOIN_RETRY_SECONDS_MAX: Final = 2.0
 """Maximum HELLO retry delay, kept short to find a restarted broker quickly."""
@@ -220,8 +220,9 @@ class Client:
         With `is_ordered`, it cannot overtake earlier requests. That costs a small payload one more round trip.
         """
         view = None if payload is None else memoryview(payload)
-        # A busy broker can take seconds to build a status, and every retry repeats that work.
-        retry_seconds = RETRY_SECONDS_MAX if isinstance(message, AskStatus) else RETRY_SECONDS
+        retry_seconds = min(max(RETRY_SECONDS, 2 * self._uploads.recent_rtt_seconds), RETRY_SECONDS_MAX)
+        if isinstance(message, AskStatus):  # a busy broker can take seconds to build one, and a retry repeats that
+            retry_seconds = RETRY_SECONDS_MAX
         asked = _PendingRequest(message, self._next_request_id(), view, now + retry_seconds, retry_seconds)
         self._asked[asked.request] = asked
         can_send = bool(self.session) and not (is_ordered or self._is_bulk_blocked)

@@ -80,6 +80,10 @@ class Uploads:
         chunked = sum(upload.bytes_in_flight for upload in self._open.values())
         return chunked + sum(piece.num_bytes for piece in self.whole.values())
 
+    @property
+    def recent_rtt_seconds(self) -> float:
+        return self._window.recent_rtt_seconds
+
     def send_whole(self, request: int, num_bytes: int, limits: Limits, now: float) -> bool:
         """Count a payload as sent with its request, if it fits in one chunk, the window and the base credit."""
         in_flight = self._bytes_in_flight

@@ -50,6 +50,8 @@ BURST_BYTES_PER_SECOND_MIN: Final = 50e6
 """Lowest rate of such a release. On a shared link, chunks also come in bursts, but at the whole link's rate."""
 PASSED_SECONDS_MAX: Final = 3.0
 """Time after which a waiting transfer gets a chunk out of turn. Either end would take a long silence for a stall."""
+RECENT_DECAY: Final = 0.9
+"""Factor by which a long RTT fades with each later chunk. The queue before a payload varies within a cycle."""
 
 
 def precedence(due_bytes: int, served_at: float, now: float) -> tuple[float, int]:
@@ -75,6 +77,8 @@ class Window:
     num_bytes: float = FIRST_BYTES
     sent_bytes: int = 0
     """The total of all transfers, which their sender keeps up to date."""
+    recent_rtt_seconds: float = 0.0
+    """About the longest RTT of the last chunks. Other messages wait in the same queue."""
     _min_rtt_seconds: float = math.inf
     _measured_at: float = -math.inf
     _is_probing_rtt: bool = False
@@ -114,6 +118,7 @@ class Window:
     def take(self, piece: Piece, now: float, arrived_at: float = 0.0) -> None:
         """Update the window from an acknowledged chunk. `arrived_at` is on the receiver's clock, or 0 if unknown."""
         seconds = max(1e-6, now - piece.sent_at)
+        self.recent_rtt_seconds = max(seconds, RECENT_DECAY * self.recent_rtt_seconds)
         is_measured = self._is_probing_rtt and piece.in_flight == piece.num_bytes
         if is_measured or seconds <= self._min_rtt_seconds:
             self._min_rtt_seconds, self._measured_at, self._is_probing_rtt = seconds, now, False
