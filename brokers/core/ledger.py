@@ -6,7 +6,7 @@ cannot undo anything that was acknowledged.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
@@ -419,10 +419,9 @@ def rows_of(index: Index, learner: str) -> tuple[Row, ...]:
     return tuple(row.shown() for row in index.rows_of(learner))
 
 
-def own_row(index: Index, learner: str, fragment: int) -> Row | None:
-    """Return a learner's contribution status for a VERSION reply, consistent with that reply's head."""
-    row = index.row(learner, fragment)
-    return None if row is None else brief(row.shown())
+def own_rows(index: Index, learners: Collection[str], fragment: int) -> dict[str, Row]:
+    """Return the contribution statuses that go with a version, consistent with that version's head."""
+    return {learner: brief(row.shown()) for learner, row in index.rows(learners, fragment).items()}
 
 
 def brief(row: Row) -> Row:

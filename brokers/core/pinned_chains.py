@@ -1,7 +1,7 @@
 """Keep the blobs that a slow client has yet to download, even if their versions are pruned. Pure; not persisted.
 
-Each session pins at most one update chain per fragment, that of its last VERSION reply. It also pins the updates that
-are committed meanwhile, up to a limit, so that its next request does not start from a checkpoint again.
+Each session pins at most one update chain per fragment, that of its last VERSION or NEW_VERSION. It also pins the
+updates that are committed meanwhile, up to a limit, so that its next request does not start from a checkpoint again.
 """
 
 from __future__ import annotations
@@ -47,6 +47,12 @@ class PinnedChains:
         if _blobs(reply):
             pins[session] = _Pin(reply.changed(head=head.changed(recipe=None)), now)
         return reply
+
+    def follow(self, session: str, held_version: int, announced: VersionReply, now: float) -> None:
+        """Pin an announced version instead of a chain that the session has finished. It may never ask again."""
+        pins = self._pins.setdefault(announced.head.fragment, {})
+        if session not in pins or pins[session].reply.head.version <= held_version:
+            pins[session] = _Pin(announced, now)
 
     def extend(self, fragment: int, update: BlobRef, bytes_max: int) -> None:
         """Add a new version's update to a fragment's pins. Beyond `bytes_max`, a checkpoint serves as well."""

@@ -19,16 +19,7 @@ from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger
 from isles.brokers.routing.state import State
 from isles.brokers.store.index import DamagedEntryError
-from isles.proto.messages import (
-    PUSH_BYTES_MAX,
-    Channel,
-    Hint,
-    MergeRecord,
-    NewVersion,
-    Row,
-    SyncChoices,
-    VersionInfo,
-)
+from isles.proto.messages import PUSH_BYTES_MAX, Channel, Hint, MergeRecord, NewVersion, SyncChoices, VersionInfo
 from isles.proto.rules.choices import choices_of
 from isles.proto.run.ids import ContributionId
 
@@ -83,28 +74,44 @@ def announce_version(state: State, head: VersionInfo, recipe: MergeRecord) -> li
         sent_at=state.now,
         run_state=None if state.record.cooldown_from is None else state.run_state,
     )
-    holders = {one.id.learner for one in recipe.ingredients if one.base_version == head.version - 1}
+    workers = _live_workers(state)
+    try:
+        rows = ledger.own_rows(state.index, [one.id for one in workers], head.fragment)
+    except DamagedEntryError:  # one that the round did not need; its worker is told when it asks
+        return []
+    bases = {one.id.learner: one.base_version for one in recipe.ingredients}
+    for one in workers:
+        if one.id in bases:
+            state.chains.follow(one.token, bases[one.id], message, state.now)
     instructions: list[Instruction] = []
-    for receiver, workers in _receivers(state):
-        rows: dict[str, Row | None] = {one.token: ledger.own_row(state.index, one.id, head.fragment) for one in workers}
-        own = (
-            message.changed(recipients=rows) if receiver.role == "relay" else message.changed(row=rows[receiver.token])
-        )
-        is_pushed = head.update.size_bytes <= PUSH_BYTES_MAX and any(one.id in holders for one in workers)
+    for receiver, group in _by_receiver(state, workers):
+        if receiver.role == "relay":
+            own = message.changed(recipients={one.token: rows.get(one.id) for one in group})
+        else:
+            own = message.changed(row=rows.get(receiver.id))
+        has_base = any(bases.get(one.id) == head.version - 1 for one in group)
+        is_pushed = has_base and head.update.size_bytes <= PUSH_BYTES_MAX
         reads = state.downloads.push(receiver, own, state.now) if is_pushed else None
         instructions += state.send(receiver.token, Channel.CONTROL, own) if reads is None else reads
     return instructions
 
 
-def _receivers(state: State) -> list[tuple[Session, list[Session]]]:
-    """Group the live workers' sessions by the one that their messages go to: their own, or their relay's."""
-    sessions, live = list(state.sessions), state.membership.live
-    relays = {one.connections.get(Channel.CONTROL): one for one in sessions if one.role == "relay"}
+def _live_workers(state: State) -> list[Session]:
+    live, is_current = state.membership.live, state.membership.is_current
+    present = (one for one in state.sessions if one.role == "worker" and not one.has_left)
+    return [one for one in present if one.id in live and is_current(one.id, one.incarnation)]
+
+
+def _by_receiver(state: State, workers: list[Session]) -> list[tuple[Session, list[Session]]]:
+    """Group workers' sessions by the one that their messages go to: their own, or that of the relay that opened it."""
+    relays = {
+        (one.key_name or one.id, one.connections.get(Channel.CONTROL)): one
+        for one in state.sessions
+        if one.role == "relay" and not one.has_left
+    }
     groups: dict[str, tuple[Session, list[Session]]] = {}
-    for one in sessions:
-        is_live = one.role == "worker" and not one.has_left and one.id in live
-        if is_live and state.membership.is_current(one.id, one.incarnation):
-            receiver = relays.get(one.relay_connection) if one.via else one
-            if receiver is not None:
-                groups.setdefault(receiver.token, (receiver, []))[1].append(one)
+    for one in workers:
+        receiver = relays.get((one.via, one.relay_connection)) if one.via else one
+        if receiver is not None:
+            groups.setdefault(receiver.token, (receiver, []))[1].append(one)
     return list(groups.values())

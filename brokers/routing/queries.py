@@ -53,7 +53,8 @@ def handle_ask_version(
     state: State, session: Session, arrival: MessageArrived, message: AskVersion
 ) -> list[Instruction]:
     """Handle ASK_VERSION: return the update chain to the head and the requester's contribution status."""
-    row = ledger.own_row(state.index, session.id, message.fragment) if session.role == "worker" else None
+    is_worker = session.role == "worker"
+    row = ledger.own_rows(state.index, [session.id], message.fragment).get(session.id) if is_worker else None
     answer = retention.version_reply(state.index, message.fragment, message.base_version, row, state.damaged)
     if isinstance(answer, VersionReply):
         answer = state.chains.pin(session.token, message.base_version, answer, state.damaged, state.now)

@@ -329,6 +329,7 @@ class Router:
         instructions += state.review_ending() if state.ending.is_waiting or expired else []
         state.sessions.forget_idle(now - settings.session_idle_seconds)
         state.downloads.drop_idle(now - settings.upload_idle_seconds)
+        state.downloads.drop_unanswered_pushes(now)
         instructions += state.downloads.serve()
         state.offers.forget(now)
         idle = state.uploads.drop_idle(now - settings.upload_idle_seconds)

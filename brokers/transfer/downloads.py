@@ -3,7 +3,9 @@
 FETCH schedules as many reads as its credit allows, and each CREDIT schedules more. Unacknowledged data is bounded per
 key by a memory quota, for which downloads wait round-robin. All downloads of one client also share a window sized to
 its link (`isles.proto.client.window`). A FETCH that repeats a transfer number restarts at its offset. Restarting at 0,
-as after a digest mismatch, makes the store verify the blob again. A pushed download is one that the broker has begun.
+as after a digest mismatch, makes the store verify the blob again.
+
+A push is a download that the broker begins. It has the same limits, and ends early if it is not acknowledged.
 
 A scheduled read counts against the quota until the disk completes it, even if its download is dropped, and credit for
 unsent bytes is ignored. Neither repeated FETCHes nor false CREDITs can therefore exhaust memory.
@@ -11,13 +13,14 @@ unsent bytes is ignored. Neither repeated FETCHes nor false CREDITs can therefor
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from isles.brokers.base.events import Instruction, ReadChunk
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.base.sessions import Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
+from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.client.window import Piece, Window, precedence
 from isles.proto.messages import (
     BlobRef,
@@ -93,6 +96,7 @@ class Downloads:
     _windows: dict[str, DownloadWindow] = field(default_factory=dict)
     """Session -> its window, kept for a while after the last download to preserve the link estimate."""
     _num_opened: int = 0
+    _num_of_key: Counter[str] = field(default_factory=Counter)
     _waiting: dict[str, dict[int, None]] = field(default_factory=dict)
     """Key name -> downloads ready to read, in round-robin order."""
     _reads: DiskQueue = field(init=False)
@@ -126,7 +130,7 @@ class Downloads:
         times = self.settings.times(session.role)
         if len(own) >= times * self.settings.downloads_per_client_max:
             return self._later(f"{session.role} {session.id} has too many fetches open (downloads_per_client_max)")
-        if session.key_name and self._num_of_key(session.key_name) >= times * self.settings.downloads_per_key_max:
+        if session.key_name and self._num_of_key[session.key_name] >= times * self.settings.downloads_per_key_max:
             return self._later(f"the key {session.key_name} has too many fetches open (downloads_per_key_max)")
         self._num_opened += 1
         credit_bytes = min(message.credit_chunks, self.settings.credit_chunks) * self.settings.chunk_bytes
@@ -153,11 +157,9 @@ class Downloads:
             connection=connection,
         )
         self._open[download.number] = download
+        self._num_of_key[download.key_name] += 1
         self._numbers.setdefault(session.token, {})[message.transfer] = download.number
         return self._read_on(download)
-
-    def _num_of_key(self, key_name: str) -> int:
-        return sum(download.key_name == key_name for download in self._open.values())
 
     def _later(self, reason: str) -> RetryAfter:
         return RetryAfter(seconds=self.settings.retry_seconds, reason=reason)
@@ -282,6 +284,7 @@ class Downloads:
         """Remove a download and release its memory and window space."""
         download = self._open.pop(number, None)
         if download is not None:
+            self._num_of_key[download.key_name] -= 1
             own = self._numbers[download.session]
             del own[download.transfer]
             if not own:
@@ -297,6 +300,12 @@ class Downloads:
         for number in list(self._numbers.get(token, {}).values()):
             self.drop(number)
         self._windows.pop(token, None)
+
+    def drop_unanswered_pushes(self, now: float) -> None:
+        """Remove the pushes that a client has not taken up. It cannot retry one that it has never seen."""
+        for download in list(self._open.values()):
+            if download.announcement and not download.taken and now - download.touched_at >= STALL_SECONDS:
+                self.drop(download.number)
 
     def drop_idle(self, touched_before: float) -> None:
         """Remove the downloads and windows that have been idle since `touched_before`."""

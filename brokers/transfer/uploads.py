@@ -4,7 +4,7 @@
     broker      open -> GRANT(offset)     WriteChunk .. -> CREDIT    find -> GRANT(offset received so far)
     disk                                  ChunkWritten, at the end FinishUpload -> UploadDurable | UploadFailed
 
-A small payload comes with its request, and gets neither GRANT nor CREDIT.
+A small payload comes with its request, and gets no CREDIT. If it does not fit in memory, it gets RETRY_AFTER.
 
 A partial upload is identified by (role, ID, key name) and digest, so it survives a lost connection or session, but not
 a broker restart. Sizes are checked before anything is stored. The disk queue is bounded: a chunk that does not fit is
@@ -240,6 +240,8 @@ class Uploads:
         if arrival.payload is None or upload.received > 0:
             return reply(arrival, self._grant(upload))
         taken = self.take(session, Chunk(transfer=upload.transfer, offset=0), arrival.payload, now)
+        if upload.transfer in self._starved:  # its sender would take a GRANT to mean that the payload is under way
+            return reply(arrival, self._later("the memory for uploads is in use (flight_bytes_max)"))
         upload.is_whole = upload.is_complete
         is_granted = upload.received > 0 and (is_reply_late or not upload.is_whole)
         return [*taken, *reply(arrival, self._grant(upload))] if is_granted else taken

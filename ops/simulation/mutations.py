@@ -81,7 +81,7 @@ def _forgetting_rows_that_are_settled(patch: Patch) -> None:
 
 
 def _without_the_row_in_the_version_reply(patch: Patch) -> None:
-    patch(ledger, "own_row", lambda *args: None)
+    patch(ledger, "own_rows", lambda *args: {})
 
 
 def _without_the_states_in_commit(patch: Patch) -> None:
