@@ -22,6 +22,7 @@ from isles.proto.messages import (
     Commit,
     Contribution,
     Credit,
+    Draws,
     Error,
     Fetch,
     Grant,
@@ -36,6 +37,7 @@ from isles.proto.messages import (
     MergeInput,
     MergeRecord,
     Message,
+    NewVersion,
     Offer,
     OtherRelease,
     Pardon,
@@ -57,6 +59,8 @@ from isles.proto.messages import (
     Shards,
     Status,
     StepsGranted,
+    SyncChoices,
+    SyncCosts,
     Versioned,
     VersionInfo,
     VersionReply,
@@ -72,6 +76,9 @@ ID = ContributionId("us-0", 3, "0123456789abcdef", 17)
 BLOB = BlobRef(digest="5e" * 32, size_bytes=99)
 CRASH = LogLine(level="error", event="child.died", text="exit code 1", traceback="line 1", is_crash=True)
 LOGS = LogBatch(number=2, lines=(CRASH,), num_dropped=3, is_home=True)
+HEAD = VersionInfo(fragment=3, version=5, parameters_digest="7a" * 32, tokens_total=4096)
+MERGED = Row(id=ID, state="merged", settled_in=5)
+CHOICES = SyncChoices(interval_steps=24, interval_limit="link", codec="step1", merge_rule="rda", decay_lengthening=2.0)
 
 MESSAGES_BY_NAME: dict[str, Message] = {
     "ask_status_logs": AskStatus(process=ProcessReport(role="worker"), supervisor="ab", logs=LOGS),
@@ -190,6 +197,20 @@ MESSAGES_BY_NAME: dict[str, Message] = {
         ),
     ),
     "lower_budget": LowerBudget(request=3, cooldown=0.1),
+    "version_reply_choices": VersionReply(request=4, head=HEAD, updates=(BLOB,), choices=CHOICES),
+    "new_version": NewVersion(
+        head=HEAD,
+        updates=(BLOB,),
+        row=MERGED,
+        choices=CHOICES,
+        sent_at=1.5,
+        run_state=RunState(budget=Budget(rounds=9)),
+    ),
+    "new_version_to_relay": NewVersion(head=HEAD, updates=(BLOB,), recipients={"aa" * 8: MERGED, "bb" * 8: None}),
+    "new_version_from_relay": NewVersion(head=HEAD, updates=(BLOB,), is_at_relay=True),
+    "hint_request": Hint(broker_incarnation="cc" * 8, seq=812, kind="request", fragment=3, version=17, learner="us-0"),
+    "alive_timed": Alive(request=2, sent_at=1.5),
+    "progress_costs_and_draws": Progress(request=2, costs=SyncCosts(round_trips=2), draws=Draws()),
 }
 
 TAGS = {
@@ -201,7 +222,7 @@ TAGS = {
     46: "Commit", 47: "Committed", 48: "Stale", 49: "Checkpoint",
     50: "Shards", 51: "ShardsLeased", 52: "Report", 53: "Done", 54: "AskStatus", 55: "Status", 56: "Pardon",
     57: "RaiseBudget", 59: "ChangeRate", 62: "Finish", 64: "LowerBudget", 65: "OtherRelease",
-    66: "AskSteps", 67: "StepsGranted",
+    66: "AskSteps", 67: "StepsGranted", 68: "NewVersion",
     60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive",
 }  # fmt: skip
 RETIRED_TAGS = {58, 63}

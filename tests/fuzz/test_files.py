@@ -244,7 +244,7 @@ def test_mutated_index_entry_is_read_or_reported(
 ) -> None:
     mutator = make_mutator(8)
     [offer] = [message for message in sample_messages if isinstance(message, Offer)]
-    [reply] = [message for message in sample_messages if isinstance(message, VersionReply)]
+    [reply] = [message for message in sample_messages if type(message) is VersionReply]
     contribution, info = encode(offer.contribution), encode_version(reply.head)
     for _ in range(EXAMPLES):
         row = mutate_packed(mutator, contribution)

@@ -123,7 +123,9 @@ class HostileClient:
                 learner = rng.choice((self.client.id or "evil-1", "honest"))
                 name = ContributionId(learner, 0, self.client.incarnation, rng.randrange(9))
                 offer = offer_of(name, data, rng.choice((0, 0, 9)))
-                self.deliver(rng.choice((Upload(blob=blob_of(data)), offer)))
+                payload = rng.choice((None, None, data, data, data[:-1], data + b"!"))
+                request = rng.choice((Upload(blob=blob_of(data)), offer))
+                self.deliver(request, payload, None if payload is None else Channel.BULK)
             case 6 | 7:
                 open_ones = [*self.broker.router.state.uploads._open, 1, 2**53 - 1]
                 chunk = Chunk(transfer=rng.choice(open_ones), offset=rng.choice((0, 4096, 8192, 2**53 - 1)))
@@ -244,7 +246,7 @@ def check_bounds(broker: BrokerHarness) -> None:
         assert sum(one.key_name == name for one in state.sessions) <= settings.sessions_per_key_max
         assert state.membership.num_active_of(name) <= settings.learners_per_key_max
         assert state.uploads._num_of_key(name) <= settings.uploads_per_key_max
-        assert state.downloads._num_of_key(name) <= settings.downloads_per_key_max
+        assert sum(one.key_name == name for one in state.downloads._open.values()) <= settings.downloads_per_key_max
     assert len(state.sessions._by_identity) == len(state.sessions._by_token)
 
 

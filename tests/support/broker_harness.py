@@ -37,6 +37,7 @@ from isles.proto.messages import (
     Hello,
     Hint,
     Message,
+    NewVersion,
     Proof,
     Role,
     Welcome,
@@ -185,13 +186,24 @@ class FakeClient:
         return f"{self.role}/{self.id}/{self.incarnation}/{self.key}".encode()
 
     def deliver(self, message: Message, payload: bytes | None = None, channel: Channel = Channel.CONTROL) -> list[Send]:
-        """Send a message and return everything sent to this client as a result."""
+        """Send a message and return everything sent to this client as a result, except what `told` returns."""
         self.num_requests += 1
         request = message.request or self.num_requests
         sent = message.model_copy(update={"session": message.session or self.session, "request": request})
         before = len(self.broker.sent)
         self.broker.handle(MessageArrived(channel, self.connection, sent, payload, self.key))
-        return [send for send in self.broker.sent[before:] if send.connection == self.connection]
+        own = (send for send in self.broker.sent[before:] if send.connection == self.connection)
+        return [send for send in own if not isinstance(send.message, Hint | NewVersion)]
+
+    def told(self, kind: type[Hint | NewVersion]) -> list[Send]:
+        """Return all messages of a type that the broker has sent to this client unasked."""
+        return [send for send in self.broker.sent if send.connection == self.connection and type(send.message) is kind]
+
+    def take_push(self) -> None:
+        """Acknowledge the whole update of the last new version, if there was one."""
+        for send in self.told(NewVersion)[-1:]:
+            credit = Credit(transfer=send.message.transfer, offset=send.message.updates[0].size_bytes)
+            self.deliver(credit, channel=Channel.BULK)
 
     def ask(self, message: Message) -> Message:
         """Send a message and return its single reply."""

@@ -228,12 +228,13 @@ def checkpoint() -> Callable[..., Message]:
 
 @pytest.fixture
 def advance(
-    outer: FakeClient, offered: Callable[..., Contribution], merge: Callable[..., Message]
+    worker: FakeClient, outer: FakeClient, offered: Callable[..., Contribution], merge: Callable[..., Message]
 ) -> Callable[[int, int], None]:
     """Return a function that advances fragment 0 from one version to another."""
 
     def run(first: int, last: int) -> None:
         for version in range(first, last):
             assert isinstance(merge(outer, [offered(version)], base=version), Committed)
+            worker.take_push()
 
     return run

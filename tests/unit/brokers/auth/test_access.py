@@ -149,7 +149,8 @@ def test_a_message_is_accepted_only_from_permitted_roles(
     client = join_as(letter, role, "us-1")
     channel = HANDLERS[kind].channel
     before = broker.index.heads()
-    answers = [send.message for send in client.deliver(messages(first_init)[kind], b"x", channel)]
+    payload = b"x" if channel is Channel.BULK else None
+    answers = [send.message for send in client.deliver(messages(first_init)[kind], payload, channel)]
     is_refused = any(code_of(answer) == "bad-message" and "may not send" in answer.text for answer in answers)  # type: ignore[attr-defined]
     assert is_refused is (role not in HANDLERS[kind].roles)
     assert broker.index.heads() == before

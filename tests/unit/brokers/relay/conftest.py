@@ -30,12 +30,11 @@ from isles.brokers.relay.state import StoredState
 from isles.brokers.store.blobs import MemoryBlobs, MissingBlobError
 from isles.brokers.store.io_pool import perform
 from isles.proto.client import protocol
-from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Notified, Refused, Welcomed
+from isles.proto.client.protocol import Announced, Answered, Client, Fetched, FetchFailed, Notified, Refused, Welcomed
 from isles.proto.errors import PayloadError
 from isles.proto.messages import (
     BlobRef,
     Channel,
-    Chunk,
     Contribution,
     Hello,
     Init,
@@ -124,7 +123,7 @@ class RelayClient:
         return [bytes(one.data) for one in self.received if isinstance(one, Fetched)]
 
     def events_of(self, kind: type) -> list[Any]:
-        assert kind in (Welcomed, Answered, Fetched, FetchFailed, Notified, Refused)
+        assert kind in (Welcomed, Answered, Fetched, FetchFailed, Notified, Announced, Refused)
         return [one for one in self.received if isinstance(one, kind)]
 
     def die(self) -> None:
@@ -150,7 +149,7 @@ class RelayHarness:
     sent_upstream: list[Message] = field(default_factory=list)
     """All messages from the relay that reached the home broker."""
     payload_bytes: Counter[str] = field(default_factory=Counter)
-    """Chunk bytes on the link, up and down."""
+    """Payload bytes on the link, up and down."""
     relay_key: str = ""
     _todo: deque[Callable[[], None]] = field(default_factory=deque)
     _relay_clients: list[RelayClient] = field(default_factory=list)
@@ -243,8 +242,8 @@ class RelayHarness:
         if not self.is_link_up:
             return
         self.sent_upstream.append(instruction.message)
-        if isinstance(instruction.message, Chunk):
-            self.payload_bytes["up"] += len(instruction.payload or b"")
+        if instruction.payload is not None:
+            self.payload_bytes["up"] += len(instruction.payload)
         connection = f"{self.name}.{self._num_starts}.{instruction.link}".encode()
         message = unpack(pack(instruction.message))
         self.home.handle(MessageArrived(instruction.channel, connection, message, instruction.payload, self.relay_key))
@@ -257,8 +256,8 @@ class RelayHarness:
         for send in sent:
             name, _, link = send.connection.decode().rpartition(".")
             if name == f"{self.name}.{self._num_starts}" and self.is_link_up:
-                if isinstance(send.message, Chunk):
-                    self.payload_bytes["down"] += len(send.payload or b"")
+                if send.payload is not None:
+                    self.payload_bytes["down"] += len(send.payload)
                 arrival = UpstreamMessage(int(link), send.channel, unpack(pack(send.message)), send.payload)
                 self._todo.append(lambda one=arrival: self.handle(one))
         for notification in notifications if self.is_link_up else ():

@@ -23,7 +23,7 @@ from isles.brokers.relay.store import BLOBS_NAME, KEYS_NAME, OFFERS_NAME, RelayF
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.store import Store
 from isles.proto.errors import StoreError, StoreLockedError, UsageError
-from isles.proto.messages import KeyInfo, RelayAlive
+from isles.proto.messages import KeyInfo, RelayAlive, pack, pack_for_wire
 from support.broker_harness import blob_of
 
 
@@ -61,6 +61,13 @@ def test_a_saved_offer_survives_a_restart(reopened: Any, folder: Any, offer_of: 
     kept = reopened().find()
     assert kept.offers == (offer,)
     assert kept.blobs == (offer.contribution.blob,)
+
+
+def test_a_saved_offer_is_not_compressed_since_a_later_release_has_another_dictionary(folder, offer_of):
+    offer, _ = offer_of()
+    folder.perform(SaveOffer(offer))
+    assert [path.read_bytes() for path in (folder.folder / OFFERS_NAME).iterdir()] == [pack(offer)]
+    assert pack_for_wire(offer) != pack(offer)
 
 
 def test_a_dropped_offer_stays_dropped(reopened: Any, folder: Any, offer_of: Any) -> None:

@@ -118,7 +118,9 @@ def run(request):
 
 
 @pytest.mark.parametrize(
-    "costs", [{"round_trip_seconds": 1.5}, {"upload_seconds": 6}, {"download_seconds": 6}, {"link_seconds": 6}], ids=str
+    "costs",
+    [{"round_trip_seconds": 3, "round_trips": 2}, {"upload_seconds": 6}, {"download_seconds": 6}, {"link_seconds": 6}],
+    ids=str,
 )
 def test_a_far_learner_stays_live_but_shortens_no_lead_and_raises_no_rate(run, costs):
     run.train(1)
@@ -153,9 +155,9 @@ def test_a_run_that_loses_no_time_keeps_its_full_rounds(request, changes):
 def test_a_straggler_asks_nobody_for_a_round_and_keeps_its_record_after_leaving(run):
     run.step_seconds["c"] = 4.0
     run.train(3)
-    run.merge("ac")
+    run.merge("ca")
     run.merge("a", tokens=8)
-    assert {hint.learner for hint in run.broker.notifications if hint.kind == "contribution"} == {"a"}
+    assert {hint.learner for hint in run.broker.notifications if hint.kind == "request"} == {"a"}
     run.workers.pop("c").ask(Leave())
     run.train(1)
     run.broker.restart()

@@ -120,7 +120,7 @@ def test_a_run_with_a_fixed_grace_window_always_overlaps(make_run):
 
 
 def test_whitening_does_not_end_waiting_first_if_the_link_sets_the_rounds(make_run):
-    run, fields = make_run(), {"costs": SyncCosts(round_trip_seconds=0.6)}
+    run, fields = make_run(), {"costs": SyncCosts(round_trip_seconds=0.6, round_trips=4)}
     assert order_after(run, 2.8, fields=fields)[1]
     assert order_after(run, 1.4, fields=fields, round_seconds=2.8, waits_to_whiten=True)[1]
 

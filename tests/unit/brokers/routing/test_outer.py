@@ -14,6 +14,7 @@ from isles.proto.messages import (
     Contribution,
     Error,
     Fenced,
+    Hint,
     Lease,
     Leased,
     Leave,
@@ -47,7 +48,7 @@ def test_a_commit_makes_the_next_version_and_settles_its_rows(
     assert reply.head.tokens_total == 100
     assert reply.row is not None
     assert (reply.row.id, reply.row.state, reply.row.settled_in) == (contribution.id, "merged", 1)
-    assert [one.kind for one in broker.notifications[-2:]] == ["contribution", "version"]
+    assert [one.message.kind for one in outer.told(Hint)] == ["contribution", "version"]
     assert broker.events()[-1] == "round.committed"
 
 

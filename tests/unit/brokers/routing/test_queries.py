@@ -141,7 +141,7 @@ def test_status_reports_the_run_totals(
     assert totals.tokens_produced == 250
     assert (totals.participation_mean, totals.fraction_mean, totals.staleness_mean) == (1.0, 0.5, 0.5)
     assert totals.bytes_up == len(payload(worker, 0)) + len(payload(worker, 1))
-    assert totals.bytes_down == len(snapshot)  # type: ignore[arg-type]
+    assert totals.bytes_down == len(snapshot) + len(b"update 1 "), "only the first update was pushed"
     assert totals.update_bytes == len(b"update 1 ") + len(b"update 2 ")
     assert [info.version for info in status.fragments] == [2, 0]
     assert [lease.epoch for lease in status.leases] == [1, 1]

@@ -38,9 +38,9 @@ def test_a_reply_does_not_grow_with_the_participants_of_a_round(
     reply, listing = worker.ask(AskVersion(fragment=0)), outer.ask(List(fragment=0))
     assert isinstance(reply, VersionReply)
     assert isinstance(listing, Listing)
-    for head in (reply.head, listing.head):
-        assert head.recipe is not None
-        assert (head.recipe.fraction, head.recipe.ingredients) == (0.5, ())
+    assert (reply.head.recipe, reply.choices.merge_rule) == (None, "mean")
+    assert listing.head.recipe is not None
+    assert (listing.head.recipe.fraction, listing.head.recipe.ingredients) == (0.5, ())
 
 
 def test_a_long_history_is_paged(

@@ -19,6 +19,7 @@ from isles.proto.messages import (
     Fenced,
     Grant,
     Heads,
+    Hint,
     List,
     Listing,
     Merged,
@@ -39,13 +40,13 @@ Merge = Callable[..., object]
 
 
 def test_an_offer_whose_bytes_are_durable_is_accepted(
-    broker: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
+    broker: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     contribution = contribute(worker, 0)
     answer = worker.send(Offer(contribution=contribution), payload(worker, 0))
     assert answer == Accepted(id=contribution.id, request=answer.request)
     assert broker.blobs.blobs[contribution.blob.digest] == payload(worker, 0)
-    assert broker.notifications[-1].kind == "contribution"
+    assert [one.message.kind for one in outer.told(Hint)] == ["contribution"]
     assert broker.events()[-1] == "contribution.accepted"
 
 
@@ -188,10 +189,11 @@ def test_an_upload_of_an_older_incarnation_is_fenced_when_it_ends(
 def test_hello_returns_the_rows_of_the_learner(worker: FakeClient, contribute: Make, payload: Payload) -> None:
     contribution = contribute(worker, 0, cursor={3: 7})
     worker.send(Offer(contribution=contribution), payload(worker, 0))
+    [row] = worker.join().rows
+    assert (row.id, row.state, row.settled_in, row.cursor) == (contribution.id, "pending", None, {3: 7})
     answer = worker.ask(AskHeads())
     assert isinstance(answer, Heads)
-    [row] = answer.rows
-    assert (row.id, row.state, row.settled_in, row.cursor) == (contribution.id, "pending", None, {3: 7})
+    assert answer.rows == (row.changed(cursor={}, tokens=0),)
 
 
 def test_an_offer_under_another_name_is_refused(broker: BrokerHarness, worker: FakeClient, contribute: Make) -> None:

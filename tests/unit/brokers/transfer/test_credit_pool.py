@@ -5,12 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from isles.brokers.base.events import MessageArrived
 from isles.brokers.base.sessions import Owner
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota
 from isles.brokers.transfer.uploads import Uploads
-from isles.proto.messages import BlobRef, Credit, Fetch
+from isles.proto.messages import BlobRef, Channel, Credit, Fetch, Upload
 
 MIB = 1 << 20
 BLOB = BlobRef(digest="ab" * 32, size_bytes=4 << 30)
@@ -28,7 +29,9 @@ def create(kind, **fields):
 
 
 def grant(uploads, number):
-    return uploads.grant(uploads.open(session(number), BLOB, None, 0.0), session(number), 1, 0.0)
+    arrival = MessageArrived(Channel.CONTROL, b"", Upload(blob=BLOB))
+    [granted] = uploads.admit(uploads.open(session(number), BLOB, None, 0.0), session(number), arrival, 0.0)
+    return granted.message
 
 
 def download(downloads, num_clients, credit_chunks=32):

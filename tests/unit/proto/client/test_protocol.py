@@ -248,9 +248,9 @@ def test_duplicate_uploads_send_once_and_answer_both() -> None:
     client = joined(make_client())
     data, other = bytes(CHUNK_BYTES), bytes([1]) * CHUNK_BYTES
     first, second = Upload(blob=blob_of(data)), Upload(blob=blob_of(data))
-    [ask] = sent(client.ask(first, 0.0, data))
-    [again] = sent(client.ask(second, 0.0, data))
-    [third] = sent(client.ask(Upload(blob=blob_of(other)), 0.0, other))
+    [ask] = sent(client.ask(first, 0.0, data, is_ordered=True))
+    [again] = sent(client.ask(second, 0.0, data, is_ordered=True))
+    [third] = sent(client.ask(Upload(blob=blob_of(other)), 0.0, other, is_ordered=True))
     instructions = client.handle(Grant(request=ask.request, transfer=5, offset=0, credit_chunks=1), 0.1)
     instructions += client.handle(Grant(request=again.request, transfer=5, offset=0, credit_chunks=1), 0.1)
     assert pieces(instructions) == [(0, data)]
@@ -265,7 +265,7 @@ def test_duplicate_uploads_send_once_and_answer_both() -> None:
 def test_a_stalled_upload_resumes_at_the_brokers_offset() -> None:
     client = joined(make_client())
     data = bytes(5 * CHUNK_BYTES)
-    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
+    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data, is_ordered=True))
     client.handle(Grant(request=ask.request, transfer=5, offset=0, credit_chunks=2), 0.0)
     assert sent(client.tick(STALL_SECONDS - 0.1)) == []
     assert sent(client.tick(STALL_SECONDS)) == [ask]
@@ -276,7 +276,7 @@ def test_a_stalled_upload_resumes_at_the_brokers_offset() -> None:
 def test_late_grants_for_retries_resend_nothing_but_a_further_one_does() -> None:
     client = joined(make_client())
     data = bytes(CHUNK_BYTES)
-    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
+    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data, is_ordered=True))
     assert sent(client.tick(1.0)) == sent(client.tick(3.0)) == [ask]
     grant = Grant(request=ask.request, transfer=5, offset=0, credit_chunks=2)
     assert [pieces(client.handle(grant, now)) for now in (4.0, 5.0, 7.0, 8.0)] == [[(0, data)], [], [], [(0, data)]]
@@ -285,8 +285,8 @@ def test_late_grants_for_retries_resend_nothing_but_a_further_one_does() -> None
 def test_an_unknown_upload_is_retried_without_blocking_others() -> None:
     client = joined(make_client())
     data, other = bytes(CHUNK_BYTES), bytes([1]) * CHUNK_BYTES
-    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
-    [second] = sent(client.ask(Upload(blob=blob_of(other)), 0.0, other))
+    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data, is_ordered=True))
+    [second] = sent(client.ask(Upload(blob=blob_of(other)), 0.0, other, is_ordered=True))
     client.handle(Grant(request=ask.request, transfer=5, offset=0, credit_chunks=1), 0.1)
     assert pieces(client.handle(Grant(request=second.request, transfer=6, offset=0, credit_chunks=1), 0.1)) == []
     forgotten = Error(request=5, code="unknown-upload", text="there is no open upload 5")
@@ -300,7 +300,7 @@ def test_an_unknown_upload_is_retried_without_blocking_others() -> None:
 def test_a_grant_for_another_transfer_frees_the_window_once_no_request_needs_the_old_one(num_requests) -> None:
     client = joined(make_client())
     data = bytes(CHUNK_BYTES)
-    asks = [sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))[0] for _ in range(num_requests)]
+    asks = [sent(client.ask(Upload(blob=blob_of(data)), 0.0, data, is_ordered=True))[0] for _ in range(num_requests)]
 
     def grant_all(transfer, now):
         grants = [Grant(request=ask.request, transfer=transfer, offset=0, credit_chunks=1) for ask in asks]
@@ -314,7 +314,7 @@ def test_a_grant_for_another_transfer_frees_the_window_once_no_request_needs_the
 def test_a_late_grant_for_a_dropped_transfer_does_not_stop_the_upload() -> None:
     client = joined(make_client())
     data = bytes(2 * CHUNK_BYTES)
-    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
+    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data, is_ordered=True))
     client.handle(Grant(request=ask.request, transfer=6, offset=0, credit_chunks=1), 0.1)
     client.handle(Grant(request=ask.request, transfer=5, offset=0, credit_chunks=1), 0.2)
     assert sent(client.handle(Error(request=5, code="unknown-upload", text="there is no open upload 5"), 0.3)) == [ask]
@@ -324,7 +324,7 @@ def test_a_late_grant_for_a_dropped_transfer_does_not_stop_the_upload() -> None:
 
 def test_a_grant_beyond_the_end_sends_nothing() -> None:
     client = joined(make_client())
-    [ask] = sent(client.ask(Upload(blob=blob_of(b"abc")), 0.0, b"abc"))
+    [ask] = sent(client.ask(Upload(blob=blob_of(b"abc")), 0.0, b"abc", is_ordered=True))
     assert client.handle(Grant(request=ask.request, transfer=5, offset=3, credit_chunks=2), 0.1) == []
     assert client.handle(Credit(transfer=5, offset=1 << 40), 0.1) == []
 
@@ -332,7 +332,7 @@ def test_a_grant_beyond_the_end_sends_nothing() -> None:
 def test_an_upload_that_arrives_damaged_is_repeated_and_then_given_up() -> None:
     client = joined(make_client())
     upload = Upload(blob=blob_of(b"abc"))
-    [ask] = sent(client.ask(upload, 0.0, b"abc"))
+    [ask] = sent(client.ask(upload, 0.0, b"abc", is_ordered=True))
     damaged = Error(request=ask.request, code="damaged", text="digest")
     for _ in range(3):
         assert sent(client.handle(damaged, 0.1)) == [ask]

@@ -8,7 +8,7 @@ import pytest
 
 from isles.ops.chaos.proxy import Network
 from isles.proto.client.link_warnings import BBR_COMMAND, LinkWarnings
-from isles.proto.messages import Channel, MergeRecord, VersionInfo, VersionReply
+from isles.proto.messages import Channel, SyncChoices, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
 from isles.proto.transport import link_state
 from isles.proto.transport.address import Address
@@ -129,8 +129,8 @@ def test_closed_ports_are_logged_once_with_their_end():
 def log_of(tcp, *, every=1, limit="schedule"):
     """Return the log of ten minutes in which each `every`-th second has this sample."""
     warnings = LinkWarnings("worker", log := ListLogger(), 0.0)
-    recipe = MergeRecord(ingredients=(), fraction=1, merge_rule="mean", settings_digest="0" * 64, interval_limit=limit)
-    warnings.see(VersionReply(head=VersionInfo(fragment=0, version=1, parameters_digest="0" * 64, recipe=recipe)))
+    choices = SyncChoices(merge_rule="mean", interval_limit=limit)
+    warnings.see(VersionReply(head=VersionInfo(fragment=0, version=1, parameters_digest="0" * 64), choices=choices))
     for now in range(600):
         warnings.check(LinkState(tcp=tcp._replace(is_window_full=False) if now % every else tcp), now)
     return log

@@ -28,6 +28,7 @@ from isles.proto.messages import (
     Done,
     Grant,
     Hello,
+    Hint,
     Init,
     Initialised,
     Lease,
@@ -36,6 +37,7 @@ from isles.proto.messages import (
     MergeInput,
     MergeRecord,
     Message,
+    NewVersion,
     Offer,
     Rejection,
     Settle,
@@ -170,12 +172,14 @@ class ServiceHarness:
         self.transport.arrivals.append(Arrival(channel, name.encode(), pack(addressed), payload))
         for _ in range(4):
             self.broker.work(0.0)
-        answers = [answer for answer in self.transport.answers if not isinstance(answer, Credit | Chunk)]
+        answers = [
+            answer for answer in self.transport.answers if not isinstance(answer, Credit | Chunk | Hint | NewVersion)
+        ]
         return answers[-1] if answers else Credit(transfer=0, offset=0)
 
     def send(self, name: str, message: Message, data: bytes, num_bytes: int | None = None) -> Message:
         """Upload `data`, or only its first `num_bytes`. Return the last reply."""
-        answer = self.request(name, message)
+        answer = self.request(name, message, data if num_bytes is None and len(data) <= CHUNK else None)
         if not isinstance(answer, Grant):
             return answer
         last: Message = answer

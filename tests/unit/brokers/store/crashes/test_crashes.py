@@ -30,9 +30,11 @@ from isles.proto.messages import (
     Init,
     Initialised,
     Lease,
+    NewVersion,
     Settle,
     Settled,
     Stored,
+    VersionInfo,
     VersionReply,
 )
 from isles.proto.run.ids import ContributionId
@@ -136,7 +138,7 @@ def check_acknowledged(store: Store, acknowledgements: list[Any]) -> None:
                 assert head is not None
                 assert index.checkpoints(0, head)[0].version >= version
                 unused.clear()
-            case _, Hint(kind="version", version=version):
+            case _, Hint(kind="version", version=version) | NewVersion(head=VersionInfo(version=version)):
                 assert (index.head_version(0) or 0) >= version
             case Lease(), answer:
                 granted = answer.epochs
