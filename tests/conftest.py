@@ -12,6 +12,7 @@ import sys
 import pytest
 from hypothesis import settings
 
+from isles.proto.observability.script_observer import Observer
 from isles.proto.runtime.exit_collection import skip_last_collection
 from support import speed
 from support.leaks import leak_watch, record_starts  # noqa: F401 - fixture
@@ -27,6 +28,7 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer to
 settings.register_profile("isles", deadline=None, derandomize=False)  # under CI=true it would ignore the seed
 settings.load_profile("isles")
 record_starts()
+Observer.current = Observer(os.getcwd())  # or each learner in this process would digest all tests as its script
 
 
 def pytest_sessionstart():
