@@ -54,6 +54,14 @@ def pytest_ignore_collect(collection_path, config):
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    found = yield
+    if isinstance(found, list):  # the variants of one test
+        speed.move_variants_to_soak(found)
+    return found
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(items):
     """Scale each selected test's timeout like the limit of its waits."""
     speed.check_long_marks(items)

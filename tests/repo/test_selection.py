@@ -36,6 +36,19 @@ def test_a_file_is_imported_wherever_it_may_have_a_test(text, in_quick, in_long,
     assert not is_left_out(path, "not soak")
 
 
+@pytest.mark.parametrize("number", [1, 2, 3])
+@pytest.mark.in_ci("1", "3")
+def test_only_the_variants_that_in_ci_omits_are_soak_tests(request, number):
+    assert bool(request.node.get_closest_marker("soak")) == (number == 2)
+
+
+def test_in_ci_refuses_an_unknown_variant():
+    mark = pytest.mark.in_ci("renamed")
+    item = SimpleNamespace(get_closest_marker=lambda _: mark, callspec=SimpleNamespace(id="a"), originalname="test_one")
+    with pytest.raises(pytest.UsageError, match=r"test_one has no variant \['renamed'\]"):
+        speed.move_variants_to_soak([item])
+
+
 COMPILE_FIRST = """
 from _pytest.assertion import rewrite
 from support import speed

@@ -73,6 +73,16 @@ def check_long_marks(items):
             raise pytest.UsageError(f"{item.nodeid} is long, so its file must contain `pytest.mark.long`")
 
 
+def move_variants_to_soak(variants):
+    """Mark those variants of one test as `soak` whose IDs its mark `in_ci` does not list."""
+    if variants and (mark := variants[0].get_closest_marker("in_ci")):
+        by_id = {item.callspec.id: item for item in variants}
+        if unknown := set(mark.args) - by_id.keys():
+            raise pytest.UsageError(f"{variants[0].originalname} has no variant {sorted(unknown)}, only {list(by_id)}")
+        for name in by_id.keys() - mark.args:
+            by_id[name].add_marker(pytest.mark.soak)
+
+
 def freeze_before_a_new_file(item):
     """Keep the garbage collector from rescanning libraries and caches, which takes seconds each time."""
     if item.config.stash.get(LAST_FILE, None) != item.path:
