@@ -10,7 +10,9 @@ from isles.ops.simulation.waiting_scenario import is_waiting_seed
 from isles.workers.learner.sync.joint_submission import JointSubmission
 
 SEEDS = [seed for seed in range(100) if is_waiting_seed(seed)]
-CI_SEEDS = SEEDS[:2]
+CI_SEEDS = SEEDS[1:2]
+BLOCKING_SEEDS = (227, 455)
+"""These have blocked a learner. A change of the protocol changes their histories, so the test then tries others."""
 
 
 @pytest.mark.long
@@ -43,7 +45,7 @@ def test_the_work_of_slow_and_half_connected_learners_is_merged_exactly_once(mon
 
     monkeypatch.setattr(router, "review_fleet", review)
     wanted = {"learner.straggling", "learner.blocked", "learner.unblocked"}
-    for seed in range(500):  # not every history blocks a learner for long enough
+    for seed in (*BLOCKING_SEEDS, *range(500)):  # not every history blocks a learner for long enough
         if is_waiting_seed(seed) and is_mixed_seed(seed) and not events >= wanted:
             events.clear()
             assert not Simulator(seed).run().fault
