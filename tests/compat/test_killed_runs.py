@@ -61,9 +61,8 @@ def test_a_killed_run_opens_and_replays(stored, archive, name, capsys):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "archive", [pytest.param(one, marks=pytest.mark.soak) if one == "782301a0" else one for one in KILLED_RUNS]
-)
+@pytest.mark.parametrize("archive", KILLED_RUNS)
+@pytest.mark.in_ci("2d94610-killed")
 def test_a_run_that_was_killed_between_checkpoints_recomputes_its_momentum(stored, archive):
     run = stored(archive, KILLED)
     gaps = {(head.fragment, checkpoint, head.version) for checkpoint, head in checkpoints_and_heads(run)}

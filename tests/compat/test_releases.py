@@ -3,7 +3,7 @@
 See `support.releases`. A name may go if the changelog's first section lists it in a table under "Removed".
 
 CI opens and replays every stored run. Replay reads neither data nor workers' checkpoints, so CI also resumes the oldest
-and the newest release, and one run of each data version and kind of checkpoint. The soak resumes the others.
+and the newest release, and one run of each task and kind of checkpoint. The soak resumes each data version.
 """
 
 import json
@@ -246,7 +246,7 @@ def decays(folder):
         return [bool(store.index.row(worker, 0).contribution.decay) for worker in ("us-0", "us-1")]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @of_releases(ELEVENTH)
 def test_a_stored_run_with_whitened_rounds_goes_on_with_a_single_weight_decay(release, tmp_path):
     folder = tmp_path / WHITENED
@@ -347,14 +347,14 @@ def flat_weights(folder):
     [
         # One run of each data version from 2 on. Version 1 is that of the second release's LoRA run.
         (THIRD, "streamed"),
-        (FOURTH, "classifier"),
+        soak(FOURTH, "classifier"),
         (FIFTH, "t5"),
-        (SIXTH, "classifier"),
-        (SEVENTH, "classifier"),
+        soak(SIXTH, "classifier"),
+        soak(SEVENTH, "classifier"),
         (NINTH, "classifier"),
-        (TENTH, "lora"),
-        (ELEVENTH, "lora"),
-        (TWELFTH, "lora"),
+        soak(TENTH, "lora"),
+        soak(ELEVENTH, "lora"),
+        soak(TWELFTH, "lora"),
         (THIRTEENTH, "lora"),
         soak(THIRD, "qlora"),
         soak(EIGHTH, "lora"),

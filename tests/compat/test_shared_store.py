@@ -30,6 +30,7 @@ def weights(file):
     return {name: values.tobytes() for name, values in load_file(file).items()}
 
 
+@pytest.mark.soak
 def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monkeypatch, capsys):
     def isles(*arguments, code=0):
         result = run(arguments)

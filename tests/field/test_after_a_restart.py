@@ -135,6 +135,14 @@ def home(address, monkeypatch):
 @pytest.mark.parametrize("keeps_disk", [True, False], ids=["disk kept", "disk lost"])
 @pytest.mark.parametrize("is_private", [False, True], ids=["shared", "private"])
 @pytest.mark.parametrize("train", [Start.built_in, Start.own_loop, Start.transformers, Start.lightning])
+@pytest.mark.in_ci(
+    "built_in-shared-disk lost",
+    "built_in-private-disk kept",
+    "own_loop-shared-disk kept",
+    "own_loop-private-disk lost",
+    "transformers-shared-disk lost",
+    "lightning-private-disk lost",
+)
 def test_a_restart_trains_on_other_rows_with_the_new_settings(home, tmp_path, train, is_private, keeps_disk):
     disk = tmp_path / "disk"
     train(first := Start(home, disk, is_private, rate=0.01, decay=0.0))

@@ -107,7 +107,7 @@ def test_a_model_that_overflows_in_fp16_trains_in_fp32_on_a_gpu_without_bf16(emu
 def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys, has_runs):
     """Its checks train in bf16, fp16, fp32 and 4 bits beside the CPU, and run `isles up` with DDP and FSDP2.
 
-    CI leaves those runs to `integration/test_doctor_training.py`, where they cost less.
+    CI has one of those runs in `integration/test_doctor_training.py`, where it costs less.
     """
     if is_emulated:
         monkeypatch.setattr("isles.ops.doctor.device._check_capture", lambda device: [])

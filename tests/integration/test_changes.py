@@ -95,6 +95,7 @@ def check_first_merged(history: dict[str, Any]) -> None:
     assert any("us-1" in one["participants"] for one in later)
 
 
+@pytest.mark.soak
 def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) -> None:
     process = small_run.begin("--workers=us=1", "--no-evaluator", "--rounds=1000")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 2, "round 2")

@@ -122,7 +122,7 @@ with Learner(model, optimizer, private_data=True, num_examples=100, batch_size=4
 """
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_a_run_fails_without_one_of_its_sites_until_that_returns_or_is_revoked(small_run, tmp_path):
     def up():

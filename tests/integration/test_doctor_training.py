@@ -25,6 +25,7 @@ def test_all_checks_pass_on_the_cpu(capsys):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["forked loader", "restart", "fsdp"])
+@pytest.mark.in_ci("forked loader")
 def test_a_check_with_a_whole_run_passes_on_the_cpu(tmp_path, monkeypatch, name):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
     finding = dict(training._checks(tmp_path, torch.device("cpu")))[name]()

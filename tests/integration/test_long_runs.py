@@ -48,6 +48,7 @@ def test_a_slow_link_is_busy_and_has_the_planned_interval_and_delay():
     assert 900 / simulator.duration > 0.95
 
 
+@pytest.mark.soak
 def test_the_overhead_takes_time_and_sets_the_interval():
     from benchmarks.convergence.simulator import RoundTime
 

@@ -54,6 +54,7 @@ def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, cou
         pytest.param("adamw", 1e-5, 400, 12, (1.1, 1.3), id="two become stragglers"),
     ],
 )
+@pytest.mark.in_ci("two become stragglers")
 def test_the_outers_corrections_keep_that_distance(monkeypatch, optimizer, rate, num_steps, far_link_steps, ratios):
     monkeypatch.syspath_prepend(str(ROOT))
     from benchmarks.convergence.simulator import Machine

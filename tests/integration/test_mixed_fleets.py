@@ -20,7 +20,7 @@ def results(*flags):
     return {row[0]: (float(row[4]), int(row[6])) for row in rows}
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_very_slow_worker_is_a_straggler_and_does_not_spoil_the_model():
     found = results("--steps=200", "--only=one at a fortieth")
     loss, num_stragglers = found["one at a fortieth"]

@@ -126,6 +126,7 @@ def test_the_steps_for_a_loss_are_interpolated_but_never_extrapolated():
         *(pytest.param(one, marks=pytest.mark.soak) for one in ("full-rank", "masked", "sine", "factorisation")),
     ],
 )
+@pytest.mark.in_ci("low-rank", "table")
 def test_the_defaults_keep_their_published_loss_and_are_at_most_a_tenth_worse_than_the_fixed_preset(data):
     from benchmarks.quality.cases import FIXED, ISLES, WORKLOADS, Trial
     from benchmarks.quality.ceilings import LOSSES
@@ -207,7 +208,7 @@ def test_at_a_low_rate_step_scaling_gives_the_loss_of_one_worker_at_that_rate(mo
         assert loss_of("full-rank", 0.0003, ISLES, num_learners, 400) < loss_ceiling(first, alone, 0.05)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_the_boost_does_no_harm_to_a_tuned_run_with_rounds_of_three_steps(monkeypatch):
     from benchmarks.quality.cases import ISLES, Sources, Trial, Workload
     from benchmarks.quality.training import train
@@ -223,6 +224,7 @@ def test_the_boost_does_no_harm_to_a_tuned_run_with_rounds_of_three_steps(monkey
 
 @pytest.mark.long
 @pytest.mark.parametrize(("data", "rate"), [("converged", 0.002), ("sine", 0.02)])
+@pytest.mark.in_ci("converged-0.002")
 def test_at_a_high_rate_step_scaling_does_no_harm(data, rate):
     from benchmarks.quality.cases import ISLES, UNSCALED
 
@@ -277,6 +279,7 @@ def test_waiting_first_does_not_keep_itself_on(monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("num_steps", [30, 60, 400])
+@pytest.mark.in_ci("30", "60")
 def test_the_plan_predicts_the_time_on_the_virtual_clock(num_steps):
     from benchmarks.convergence.simulator import UNWHITENED_SHARE, RoundTime
     from isles.ops.planning.capacity.forecast import duration
@@ -290,7 +293,7 @@ def test_the_plan_predicts_the_time_on_the_virtual_clock(num_steps):
     assert planned.seconds == pytest.approx(0.1 * simulator.finished_at, rel=0.2)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_with_very_slow_rounds_four_workers_are_worth_two_machines_only_by_waiting():
     from benchmarks.convergence.results import Results
     from benchmarks.quality.speed_up import Cell, Study, round_time
@@ -340,9 +343,8 @@ def test_no_time_of_a_round_leaves_the_loss_far_above_one_workers(workload, fact
             assert study.loss(cell) <= ceiling, cell
 
 
-@pytest.mark.parametrize(
-    ("workers", "steps"), [pytest.param(2, 30, marks=pytest.mark.long), pytest.param(8, 60, marks=pytest.mark.soak)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("workers", "steps"), [(2, 30), (8, 60)])
 def test_real_workers_that_outrun_the_outer_get_their_rounds_and_a_low_loss(workers, steps):
     from benchmarks.quality.ceilings import loss_ceiling
 
@@ -403,7 +405,7 @@ def test_two_learners_pretrain_a_gpt_as_well_as_data_parallel():
     assert isles < 1.02 * parallel < math.log(256) / 2
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(400)
 def test_a_short_sweep_prints_its_table_and_saved_runs_are_skipped(tmp_path):
     arguments = ("quality/run.py", "--short", "--only=gpt-adamw-2", f"--json={tmp_path}/runs.json")

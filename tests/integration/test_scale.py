@@ -22,7 +22,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS, cwd=ROOT)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 @needs_linux
 def test_synthetic_model_completes_a_cycle(tmp_path: Path) -> None:

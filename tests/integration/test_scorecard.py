@@ -38,6 +38,7 @@ def test_a_workload_is_judged_against_its_own_seed(scorecard, recorded, loss, ti
     assert scorecard.report(results, scorecard.Results({}, record)) == ["gpt"] * is_worse
 
 
+@pytest.mark.soak
 def test_the_command_records_compares_and_refuses_other_data(scorecard, tmp_path, monkeypatch, capsys):
     path = tmp_path / "record.json"
 
@@ -78,6 +79,7 @@ def test_the_text_of_the_gpts_on_code_is_the_recorded_one(scorecard, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["slow-link-small-batch", "low-rate-tables"])
+@pytest.mark.in_ci("low-rate-tables")
 def test_the_workloads_of_the_brake_and_the_boost_keep_their_recorded_loss(scorecard, name):
     from benchmarks.quality.training import train
 

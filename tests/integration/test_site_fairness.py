@@ -22,8 +22,8 @@ def losses(monkeypatch):
     return train
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("speed", "fast_size"), [pytest.param(4, 1, marks=pytest.mark.soak), (8, 3)])
+@pytest.mark.soak
+@pytest.mark.parametrize(("speed", "fast_size"), [(4, 1), (8, 3)])
 def test_a_slow_site_is_served_about_as_well_as_at_equal_speeds(losses, speed, fast_size):
     equal, unequal = losses((fast_size, 1), (1, 1)), losses((fast_size, speed), (1, 1))
     by_tokens = losses((fast_size, speed), (1, 1), is_weighted=False)

@@ -83,6 +83,7 @@ def replace_steadily(run, newcomer):
 
 @pytest.mark.parametrize("num_steps", [120, *(pytest.param(one, marks=pytest.mark.soak) for one in (80, 200))])
 @pytest.mark.parametrize("disturb", [silence, pytest.param(slow_down, marks=pytest.mark.soak), replace_steadily])
+@pytest.mark.in_ci("silence-120")
 def test_a_newcomer_costs_the_others_at_most_two_percent(make_run, monkeypatch, disturb, num_steps):
     def train():
         run = make_run(num_steps, 0.1, joins_at=(0, 0, 0, 1))

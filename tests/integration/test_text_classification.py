@@ -30,8 +30,8 @@ def model(tmp_path, monkeypatch):
     return save_classifier(tmp_path / "bert", initializer_range=0.1)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("num_workers", [1, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("num_workers", [1, 2])
 def test_a_classifier_survives_a_kill_and_its_result_loads_without_isles(
     small_run, model, tmp_path, num_workers, start_together
 ):

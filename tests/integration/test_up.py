@@ -174,7 +174,7 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
     assert read_record(tmp_path / "second/store").task_settings["width"] == 32  # from the file's metadata
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_two_deterministic_runs_of_one_seed_have_equal_parameters(up: Up, tmp_path: Path, new_fork_server) -> None:
     for folder in ("first", "second"):
         if folder == "second":

@@ -65,7 +65,7 @@ def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_p
 @pytest.mark.parametrize(
     ("example", "metric", "low", "high"),
     [
-        ("trl_sft", "loss", 0, 2.0),
+        pytest.param("trl_sft", "loss", 0, 2.0, marks=pytest.mark.soak),
         pytest.param("transformers_trainer", "loss", 0, 1.0, marks=pytest.mark.soak),
         pytest.param("trl_dpo", "loss", 0, 0.1, marks=pytest.mark.soak),  # 0.69 before training
         pytest.param("trl_grpo", "reward", 0.4, 1, marks=pytest.mark.soak),  # 0.07 before training

@@ -43,6 +43,7 @@ def test_help_and_version_load_no_heavy_module(arguments: list[str]) -> None:
 @pytest.mark.parametrize(
     "command", ["broker", "evaluate", "export", "outer", "plan", "sample", "simulate", "status", "up", "worker"]
 )
+@pytest.mark.in_ci("broker", "outer", "status", "up", "worker")
 def test_arguments_are_parsed_before_a_tensor_library_is_loaded(command: str) -> None:
     assert {"numpy", "safetensors", "torch"}.isdisjoint(modules_loaded_by_command(command, "--help"))
 

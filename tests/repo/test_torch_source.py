@@ -30,6 +30,9 @@ def index_with(folder, version):
     ("version", "is_index", "is_installed"),
     [("2+cu126", True, True), ("2", False, True), ("1+cu128", True, False), ("1+cu128", False, False)],
 )
+@pytest.mark.in_ci(
+    "2+cu126-True-True-make", "2-False-True-image", "1+cu128-True-False-image", "1+cu128-False-False-make"
+)
 def test_the_first_installation_never_takes_another_build(root, tmp_path, installer, version, is_index, is_installed):
     import pip
 

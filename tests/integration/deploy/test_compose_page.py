@@ -7,7 +7,7 @@ import pytest
 from support.compose import LocalProject
 from support.page import SCRIPT, SCRIPT_FLAGS, open_page
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

@@ -90,6 +90,7 @@ def test_the_workers_at_home_create_the_next_run_and_need_no_opt_in(projects):
     assert list(home.volume("checkpoints").glob("*/earlier-*/checkpoint.json"))
 
 
+@pytest.mark.soak
 def test_an_invited_worker_follows_isles_up_after_a_run_that_was_finished_early(start, tmp_path):
     (tmp_path / "lines.txt").write_text(LINES)
     flags = f"{TINY} {OWN} --tokens 100M --workers 1 --no-evaluator".split()

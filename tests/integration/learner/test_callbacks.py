@@ -133,6 +133,7 @@ def test_a_late_learner_continues_the_data_and_the_schedule(script, make_cluster
 
 
 @pytest.mark.parametrize("is_live", [True, False], ids=["live", "resumed"])
+@pytest.mark.in_ci("transformers-resumed", "lightning-live")
 def test_the_schedule_goes_back_with_a_rollback_and_the_data_goes_on(script, make_cluster, is_live):
     cluster, alone = make_cluster(), script(None, size=80).train()
     with leaves_early():
@@ -168,6 +169,7 @@ def test_the_schedule_is_compressed_into_a_lowered_budget(script, make_cluster):
 
 
 @pytest.mark.parametrize("is_live", [True, False], ids=["live", "resumed"])
+@pytest.mark.in_ci("transformers-live", "lightning-resumed")
 def test_a_cooldown_skips_the_warm_up_and_the_old_budget_restores_the_schedule(script, make_cluster, is_live):
     scheduler = partial(lr_scheduler.LambdaLR, lr_lambda=lambda step: min(step, 20 - step) / 10)
     script = partial(script, size=80, scheduler=scheduler)
@@ -306,6 +308,7 @@ def test_a_trainers_checkpoint_continues_its_pass_over_private_data(
 
 
 @pytest.mark.parametrize("is_deterministic", [False, True])
+@pytest.mark.in_ci("lightning-False", "transformers-False", "transformers-True")
 def test_only_a_deterministic_run_repeats_the_order_of_private_data(script, make_cluster, is_deterministic):
     sync = DETERMINISTIC if is_deterministic else {}
     with leaves_early():  # a loader's worker prefetches before the callback starts
@@ -314,6 +317,7 @@ def test_only_a_deterministic_run_repeats_the_order_of_private_data(script, make
 
 
 @pytest.mark.parametrize("source", ["framework", "learner", "both"])
+@pytest.mark.in_ci("transformers-framework", "transformers-both", "lightning-learner", "lightning-framework")
 def test_a_restart_repeats_and_skips_nothing(script, make_cluster, tmp_path, source):
     options = {"size": 80, "scheduler": partial(lr_scheduler.ExponentialLR, gamma=0.9)}
     cluster, alone = make_cluster(), script(None, **options).train()
@@ -453,6 +457,7 @@ def test_two_ranks_form_one_learner(tmp_path):
 
 
 @pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.in_ci("transformers-True", "lightning-False")
 def test_learners_draw_different_random_numbers(script, make_cluster, resumes):
     checkpoint = script(None, stop_at=2).train().checkpoint if resumes else None
     drawn = []
@@ -603,6 +608,7 @@ def terminate_job(others):
 
 @pytest.mark.usefixtures("default_sigterm")
 @pytest.mark.parametrize("has_handler", [False, True])
+@pytest.mark.in_ci("transformers-True", "lightning-False")
 def test_sigterm_to_a_job_with_loader_workers_keeps_every_step(script, scripts, make_cluster, tmp_path, has_handler):
     cluster, asked, others = make_cluster(), [], set(multiprocessing.active_children())
     if has_handler:

@@ -97,6 +97,7 @@ def flush_until(learner, is_reached):
         ),
     ],
 )
+@pytest.mark.in_ci("40-1-sync0-first0-second0", "40-3-sync1-first1-second1", "200-1-sync2-first2-second2")
 def test_two_workers_train_each_example_once_per_epoch(make_cluster, size, epochs, sync, first, second):
     cluster = make_cluster(**sync)
     workers = [Worker(cluster, "a", size, epochs, **first), Worker(cluster, "b", size, epochs, **second)]

@@ -93,6 +93,7 @@ def test_mixed_model_restarts_bit_for_bit(make_cluster: Callable[..., Any], tmp_
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_norm", [True, False], ids=["changing", "constant"])
+@pytest.mark.in_ci("changing")
 def test_deterministic_run_is_reproducible_with_buffers(make_cluster: Callable[..., Any], has_norm: bool) -> None:
     results = []
     for _ in range(2):

@@ -119,6 +119,7 @@ def token_share(seen, source):
 
 
 @pytest.mark.parametrize("streaming", [True, False])
+@pytest.mark.in_ci("True")
 def test_weights_are_shares_of_tokens_and_only_the_small_source_repeats(make_cluster, load, streaming):
     # `a` is three times what the run needs. Near its end, peers would hold its last shards, and `b` would stand in.
     counts, cluster = {"a": 9500, "b": 100}, make_cluster(interval_steps=16)
@@ -202,6 +203,7 @@ def test_a_step_may_take_many_shards(make_cluster, load):
     assert len(worker.seen) == 300 * worker.learner.num_steps
 
 
+@pytest.mark.soak
 def test_a_deterministic_run_repeats_its_order_and_bits(make_cluster, load):
     results, data = [], load({"a": 500, "b": 40}, data_weights="1,1", streaming=True)
     for _ in range(2):

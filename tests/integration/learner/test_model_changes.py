@@ -42,6 +42,9 @@ CHANGES = {
 @pytest.mark.long
 @pytest.mark.parametrize("call", ["step", "drain"])
 @pytest.mark.parametrize("kind", CHANGES)
+@pytest.mark.in_ci(
+    "add-step", "assign-drain", "cast-step", "remove-drain", "replace-step", "resize-drain", "unfreeze-step"
+)
 def test_a_structural_change_is_refused_even_if_the_optimizer_is_unaware(toy, kind, call):
     change, words = CHANGES[kind]
     change(toy.model)

@@ -372,6 +372,15 @@ def check_versions(cluster: Any, pair: Pair, manifest: Manifest, merged: GlobalP
 
 
 @by_name
+@pytest.mark.in_ci(
+    "a-plain-model-with-Adam",
+    "a-tied-embedding",
+    "an-embedding-bag",
+    "buffers-of-all-kinds",
+    "low-rank-adapters",
+    "mixed-types",
+    "scalar,-empty-and-transposed-parameters",
+)
 def test_round_matches_float64_reference(make_pair: Callable[[Kind], tuple[Any, Pair]], kind: Kind) -> None:
     cluster, pair = make_pair(kind)
     manifest = Manifest.from_text(pair.toys[0].learner.record.manifest)

@@ -74,6 +74,7 @@ def make(cluster, tmp_path):
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant")
 @pytest.mark.parametrize("name", KINDS)
+@pytest.mark.in_ci("8 bit", "AdamW", "Adafactor", "LBFGS", "Muon", "SGD", "SparseAdam", "list")
 def test_restart_does_not_change_the_next_step(make, name):
     def tables():
         return nn.ModuleList(nn.Embedding(4, 4, sparse=name.startswith("Sparse")) for _ in range(2))

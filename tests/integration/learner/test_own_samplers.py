@@ -79,6 +79,7 @@ class Reader:
 @pytest.mark.parametrize(
     ("size", "counts"), [(1001, (4, 8)), pytest.param(3333, (8, 12), marks=pytest.mark.soak)], ids=str
 )
+@pytest.mark.in_ci("1001-(4, 8)-no_duplicates")
 def test_two_learners_keep_the_property_and_train_each_example_once_per_epoch(make_cluster, make, size, counts):
     """Either learner may get most examples, so a window holds enough batches of both sizes to sort them."""
     cluster = make_cluster()
@@ -98,6 +99,7 @@ def test_two_learners_keep_the_property_and_train_each_example_once_per_epoch(ma
 
 
 @pytest.mark.parametrize("make", [by_length, no_duplicates])
+@pytest.mark.in_ci("by_length")
 def test_a_learner_that_pauses_or_leaves_within_a_window_loses_and_repeats_nothing(make_cluster, monkeypatch, make):
     monkeypatch.setattr(batch_rules, "BLOCK_EXAMPLES", 4)  # so that a shard has several blocks
     cluster, size, batches = make_cluster(), 10_000, []
@@ -177,6 +179,7 @@ def test_a_trainer_groups_by_length(scripts, make_cluster, tmp_path):
 
 
 @pytest.mark.parametrize("sampler", ["batch_sampler", "no_duplicates", "no_duplicates_hashed"])
+@pytest.mark.in_ci("batch_sampler", "no_duplicates")
 def test_sentence_transformers_passes_its_data_on_to_the_next_learner(scripts, make_cluster, tmp_path, sampler):
     cluster, rows = make_cluster(), pairs(160, 40)
     first = scripts.EmbeddingScript(tmp_path, cluster, "us-0").train(rows, stop_at=7, batch_sampler=sampler)

@@ -52,6 +52,7 @@ class Script:
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
+@pytest.mark.in_ci("one cycle", "sequential", "epochs")
 def test_a_late_learner_and_a_restart_continue_the_schedule_of_one_machine(make_cluster, tmp_path, name):
     cluster, rates = make_cluster(), []
     for worker, num_steps in (("a", 6), ("b", 11), ("a", 7)):

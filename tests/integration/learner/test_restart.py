@@ -113,6 +113,7 @@ def test_a_drained_learner_restarts_without_any_loss(cluster: Any, tmp_path: Pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", ["rebase", "blend"])
+@pytest.mark.in_ci("rebase")
 def test_a_checkpoint_of_any_age_is_safe(make_cluster: Any, tmp_path: Path, rule: str) -> None:
     cluster = make_cluster(apply_rule=rule)
     folder, copies = tmp_path / "checkpoint", []

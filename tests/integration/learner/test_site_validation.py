@@ -67,6 +67,7 @@ def test_a_second_worker_of_a_site_validates_only_when_the_first_has_left(cluste
     ],
 )
 @pytest.mark.parametrize("is_private", [True, False])
+@pytest.mark.in_ci("False-LightningScript-arguments1-steps", "True-TransformersScript-arguments0-loss")
 def test_a_callback_reports_its_evaluation_of_the_final_model(cluster, tmp_path, kind, arguments, name, is_private):
     from support import framework_scripts
 

@@ -225,6 +225,7 @@ SCHEDULES = {
 
 @pytest.mark.parametrize("accumulation", [1, 3])
 @pytest.mark.parametrize("name", SCHEDULES)
+@pytest.mark.in_ci("cosine-1", "one cycle-3", "warm-up from 0-1")
 def test_a_scheduler_needs_no_length_also_for_a_late_worker(loop_cluster, name, accumulation):
     def run(script, steps, end=None):
         for step in steps:

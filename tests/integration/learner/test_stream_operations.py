@@ -29,8 +29,6 @@ pytestmark = [
     ),
 ]
 IN_CI = {
-    ("repeat", "jsonl"),
-    ("shuffle", "parquet"),
     ("add_column", "jsonl"),
     ("map, packing small files", "jsonl"),
     ("shuffle > skip > map", "jsonl"),

@@ -54,6 +54,7 @@ def meet(*toys):
 
 
 @pytest.mark.parametrize("num_files", [1, 2, 8])
+@pytest.mark.in_ci("1", "8")
 def test_two_learners_train_on_each_example_once_per_epoch(make_cluster, num_files):
     cluster = make_cluster()
     with cluster.make("a") as first, cluster.make("b") as second:
@@ -232,6 +233,7 @@ def test_a_run_of_release_0_5_keeps_its_examples_and_names_what_it_gets_wrong(ma
     ("num_files", "is_dispatched", "stop_at", "skipped"),
     [(1, True, 3, ()), (8, False, 3, ()), (8, True, 4, range(32, 40))],  # the last has read ahead past a file's end
 )
+@pytest.mark.in_ci("8-False-3-skipped1", "8-True-4-skipped2")
 def test_a_second_trainer_continues_the_stream_and_the_schedule(
     make_cluster, tmp_path, num_files, is_dispatched, stop_at, skipped
 ):

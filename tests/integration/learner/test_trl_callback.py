@@ -53,6 +53,7 @@ def script(request, scripts, tmp_path):
     ],
     ids=str,
 )
+@pytest.mark.in_ci("{'steps_per_generation': 2, 'num_iterations': 2}")
 def test_one_grpo_learner_takes_the_steps_and_rates_of_the_script(grpo, cluster, arguments):
     alone, joined = (grpo(one, size=12).train(num_train_epochs=2, **arguments) for one in (None, cluster))
     assert joined.rates == alone.rates
@@ -95,6 +96,7 @@ def test_two_learners_train_on_different_prompts_against_one_reference(script, s
         torch.testing.assert_close(one.trainer.ref_model.state_dict(), base, rtol=0, atol=0)
 
 
+@pytest.mark.in_ci("dpo")
 def test_a_late_lora_learner_saves_the_final_adapter(script, cluster):
     from peft import LoraConfig
 

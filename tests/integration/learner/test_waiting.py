@@ -48,6 +48,7 @@ def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
 
 
 @pytest.mark.parametrize("role", [pytest.param("none", marks=pytest.mark.soak), "outer", "broker"])
+@pytest.mark.in_ci("outer")
 def test_learners_that_wait_first_get_whitened_versions_and_survive_a_restart(cluster, monkeypatch, role):
     monkeypatch.setattr(lead, "WAIT_FIRST_RATIO", 0.0)
     monkeypatch.setattr(lead, "OVERLAP_RATIO", 0.0)

@@ -55,6 +55,7 @@ def test_nested_data_parallel_has_the_plain_manifest():
 
 
 @pytest.mark.parametrize("kind", WRAPPED)
+@pytest.mark.in_ci("all", "compiled block", "parallel block")
 def test_a_plain_model_resumes_a_wrapped_one(make_cluster, tmp_path, kind):
     cluster = make_cluster()
     with cluster.make(model=WRAPPED[kind](), checkpoint_dir=tmp_path / "own") as wrapped:
@@ -69,6 +70,7 @@ def test_a_plain_model_resumes_a_wrapped_one(make_cluster, tmp_path, kind):
 
 
 @pytest.mark.parametrize("kind", WRAPPED)
+@pytest.mark.in_ci("all", "compiled block", "parallel block")
 def test_a_run_stored_with_prefixes_resumes(make_cluster, tmp_path, monkeypatch, kind):
     cluster = make_cluster()
     with monkeypatch.context() as old_release:

@@ -82,6 +82,7 @@ def test_the_evaluator_is_ranked_after_the_workers():
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["worker", "evaluate", "outer"])
+@pytest.mark.in_ci("worker")
 def test_a_service_that_is_given_up_stays_until_the_next_up_retries_it(command, tmp_path):
     entry = [sys.executable, "-P", "-m", "isles.ops.compose.container", "isles", command, "--no-such-flag"]
     no_broker = {f"ISLES_{role}__KEY": "missing.key" for role in ("WORKER", "EVALUATOR", "OUTER")}

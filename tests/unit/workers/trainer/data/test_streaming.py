@@ -288,6 +288,7 @@ def test_each_file_that_ends_early_is_reported_once(stream, write, monkeypatch):
 
 @pytest.mark.parametrize("name", ["export", "export.txt"])
 @pytest.mark.parametrize("like", ["a.jsonl", "rows.json", "pretty.jsonl", "object.json"])
+@pytest.mark.in_ci("a.jsonl-export", "rows.json-export.txt", "pretty.jsonl-export", "object.json-export.txt")
 def test_json_is_recognised_without_its_extension(stream, write, name, like):
     data = stream(write(name, FILES[like]))
     assert_read_once(data)

@@ -81,6 +81,7 @@ def is_router(model, path):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.in_ci("gemma3", "gpt2", "gpt_oss", "granitemoehybrid:dense")
 def test_each_kind_of_architecture_trains_with_lora(kind, tmp_path):
     check(kind, "lora-bf16", tmp_path)
 

@@ -75,6 +75,7 @@ def test_a_run_that_recorded_no_type_stays_fp32(tiny_model, chat_file):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["llama", "qwen2", "gpt2"])
+@pytest.mark.in_ci("llama", "gpt2")
 def test_a_4bit_run_has_its_loss_in_plain_peft_and_when_merged(tiny_model, chat_file, tmp_path, kind):
     folder = tiny_model(kind, dtype=torch.bfloat16, initializer_range=0.1, **WIDE)
     task = task_of(folder, chat_file(), load_in_4bit=True)

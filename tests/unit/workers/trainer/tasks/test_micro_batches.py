@@ -80,6 +80,7 @@ def small_chunks(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", FAMILIES)
+@pytest.mark.in_ci("gemma2", "gpt2", "lfm2", "llama", "mixtral")
 def test_every_plan_gives_the_loss_and_gradient_of_the_padded_batch(tiny_model, chat_file, small_chunks, kind):
     changes, abilities = FAMILIES[kind]
     task = task_of(tiny_model(kind, **changes), chat_file())
@@ -189,6 +190,7 @@ def test_the_other_built_in_tasks_split_too(tiny_model, chat_file, image_folder,
 
 @pytest.mark.parametrize("kind", ["llama", pytest.param("gpt2", marks=pytest.mark.soak), "mixtral"])
 @pytest.mark.parametrize("checkpointing", [False, True])
+@pytest.mark.in_ci("True-llama", "False-mixtral")
 def test_16_bit_weights_compute_as_their_fp32_copy(tiny_model, chat_file, small_chunks, kind, checkpointing):
     folder, data = tiny_model(kind, dtype=torch.bfloat16, **FAMILIES[kind][0]), chat_file()
     half = task_of(folder, data, lora_rank=4, gradient_checkpointing=checkpointing)

@@ -59,6 +59,7 @@ def hub(tiny_model, tmp_path, monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["llama", "gpt2", "mixtral"])
 @pytest.mark.parametrize(("rank", "merge"), [(0, False), (4, False), (4, True)])
+@pytest.mark.in_ci("0-False-mixtral", "4-False-llama", "4-True-gpt2", "4-True-mixtral")
 def test_a_saved_model_has_the_same_loss_in_transformers(tiny_model, chat_file, tmp_path, kind, rank, merge):
     from transformers import AutoModelForCausalLM, AutoTokenizer
 

@@ -81,6 +81,7 @@ def outputs(model, folder):
 
 
 @pytest.mark.parametrize(("kind", "is_tied", "rank"), CASES)
+@pytest.mark.in_ci("bart-False-0", "t5-False-4", "t5-True-0", "marian-True-0")
 def test_the_published_model_starts_and_the_trained_one_loads(tmp_path, kind, is_tied, rank):
     base = save_model(tmp_path / "base", kind, is_tied)
     task = task_for(base, tmp_path, lora_rank=rank, learning_rate=0.003)

@@ -187,7 +187,7 @@ def test_4_bits_are_advised_only_to_a_run_that_can_add_them(tiny_model, settings
     assert text.endswith("--set evaluator.device=cuda:N.")
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_every_kind_of_worker_leaves_room_for_a_model_that_fits_beside_it(tmp_path):
     transformers.LlamaConfig(**LLAMA_8B | {"num_hidden_layers": 3}).save_pretrained(tmp_path)
     gpu = DeviceMemory.of_gpu(24 * GIB)
