@@ -166,7 +166,7 @@ def train_beside_a_slow_peer(cluster, size, epochs, batch_size, **options):
             of_fast = pool.submit(readers[1].train)
             assert is_waiting.wait(WAIT_SECONDS)
             seen += readers[0].train()
-            slow.learner.flush()
+            until(slow.learner.flush, "the slow learner's last work")  # one call may leave some unsubmitted
             return Counter(seen + of_fast.result())
 
 
