@@ -46,7 +46,7 @@ COSTLY_RULES = {"live-quorum", "reset", "settle", "way-to-head"}
 """Even their quickest seed takes seconds to fail."""
 QUICK_SEEDS = {
     "fence": 2,
-    "ids-at-restart": 5,
+    "ids-at-restart": 19,
     "comparison-at-restart": 2,
     "permanent-row": 15,
     "row-in-version": 0,
@@ -62,19 +62,19 @@ QUICK_SEEDS = {
     "fsync": 2,
     "folder-fsync": 2,
     "digests": 6,
-    "lost-payloads": 20,
+    "lost-payloads": 1,
     "upload-credit": 6,
     "download-credit": 6,
     "relay-receipt": 57,
     "relay-answers": 1,
     "old-states": 0,
     "way-to-head": 15,
-    "late-work": 15,
+    "late-work": 107,
     "stored-budget": 15,
     "rollback-fence": 10,
     "wait-bound": 246,
-    "wait-for-outer": 18,
-    "outage-bound": 94,
+    "wait-for-outer": 37,
+    "outage-bound": 18,
 }
 """Mutation -> a seed that detects it early, which is tried first."""
 
@@ -193,7 +193,7 @@ def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFix
 
 @pytest.mark.long
 def test_a_seed_with_a_budget_has_final_models_and_late_work_behind_relays() -> None:
-    simulator = Simulator(15)
+    simulator = Simulator(107)
     assert not simulator.run().fault
     assert simulator.scenario.relays.regions
     assert simulator.ending.num_final >= 2

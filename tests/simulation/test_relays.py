@@ -22,11 +22,12 @@ from isles.ops.simulation.relay_scenario import SITES, RelayScenario
 from isles.ops.simulation.scenario import Scenario
 from isles.ops.simulation.simulator import RELAY_INJECTORS, Simulator
 from isles.proto.client.protocol import Send
-from isles.proto.messages import Channel, Done, Hint, Message
+from isles.proto.messages import Channel, Chunk, Done, Hint, Message, NewVersion, Offer
 from support.broker_harness import blob_of
 
 WITH_RELAYS_IN_TWO_REGIONS = 20
-WITH_DIRECT_ROUTE = 45
+WITH_DIRECT_ROUTE = 21
+WITH_SMALL_CHUNKS = 41
 
 
 def relay_scenario(seed: int) -> RelayScenario:
@@ -74,6 +75,33 @@ def test_a_payload_is_fetched_once_for_a_region() -> None:
     asked = sum("relay" in line.split(" receives from ")[0] for line in fetches)
     passed = sum("broker receives from relay" in line for line in fetches)
     assert 0 < passed < asked
+
+
+@pytest.mark.long
+def test_a_seed_moves_payloads_in_every_way(monkeypatch):
+    seen, flush, flush_answers = set(), Delivery.flush, Delivery._flush_answers
+
+    def see_offers(delivery, process):
+        for send in process.actor.outbox:
+            if type(send.message) is Offer and send.payload is not None:
+                seen.add(f"whole from a {'relay' if 'relay' in process.name else 'worker'}")
+            elif type(send.message) is Chunk:
+                seen.add("granted")
+        flush(delivery, process)
+
+    def see_versions(delivery, outbox):
+        for send in outbox:
+            if type(version := send.message) is NewVersion:
+                how = "announced" if send.payload is None else "pushed"
+                is_chunked = send.payload is not None and len(send.payload) < version.updates[0].size_bytes
+                seen.add(f"{how}{' in chunks' * is_chunked} to a {'relay' if version.recipients else 'worker'}")
+        flush_answers(delivery, outbox)
+
+    monkeypatch.setattr(Delivery, "flush", see_offers)
+    monkeypatch.setattr(Delivery, "_flush_answers", see_versions)
+    assert not Simulator(WITH_SMALL_CHUNKS).run().fault
+    ways = ("whole from", "announced to", "pushed to", "pushed in chunks to")
+    assert seen == {"granted", *(f"{way} a {peer}" for way in ways for peer in ("worker", "relay"))}
 
 
 @pytest.mark.long

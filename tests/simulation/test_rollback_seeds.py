@@ -6,11 +6,12 @@ from isles.ops.simulation.simulator import Simulator
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 SEED = 255
+WITH_UNDO = 10
 
 
 @pytest.mark.long
 def test_a_run_is_rolled_back_and_forth_among_other_faults():
-    simulator = Simulator(SEED)
+    simulator = Simulator(WITH_UNDO)
     assert "rollback" in str(simulator.scenario)
     assert not simulator.run().fault
     rollbacks = simulator.invariants.rollbacks
