@@ -6,6 +6,7 @@ import zmq
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import ConfigError
+from isles.proto.messages import _COMPRESSION
 from support.text_classifiers import save_classifier, write_table
 
 pytestmark = pytest.mark.long
@@ -15,7 +16,7 @@ def test_the_other_labels_of_a_site_are_never_sent(address, join, tmp_path, monk
     model, sent, send = save_classifier(tmp_path / "base"), [], zmq.Socket.send
 
     def record(socket, data, *arguments, **keywords):
-        sent.append(bytes(data))
+        sent.append(bytes(_COMPRESSION.expand(bytes(data))))
         return send(socket, data, *arguments, **keywords)
 
     def work(name, data):
