@@ -33,9 +33,9 @@ def test_a_suspended_process_does_not_count_its_sleep_as_silence():
 
 def test_heads_end_the_silence_when_heartbeats_are_replaced_before_their_answers(harness):
     harness.pass_time(1)
-    assert harness.comm_thread._unanswered_since is not None
+    assert harness.comm_thread._reporter.unanswered_since is not None
     harness.answer(AskHeads(), Heads(broker_incarnation="bbbbbbbb", seq=1, heads=()))
-    assert harness.comm_thread._unanswered_since is None
+    assert harness.comm_thread._reporter.unanswered_since is None
 
 
 def test_a_late_reply_does_not_undo_a_lowered_budget():
