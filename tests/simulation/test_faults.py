@@ -52,7 +52,7 @@ QUICK_SEEDS = {
     "row-in-version": 0,
     "states-in-commit": 5,
     "settle": 5,
-    "reset": 5,
+    "reset": 2,
     "live-quorum": 14,
     "one-open": 0,
     "subtract-when-applied": 0,
