@@ -59,6 +59,7 @@ from isles.proto.rules.round_plan import (
     follows_fastest,
     plan_rounds,
 )
+from isles.proto.rules.sizing import choose_num_fragments
 from isles.proto.rules.stragglers import Delay
 from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, STEP_SCALING
 from isles.proto.run.ids import ContributionId
@@ -286,7 +287,8 @@ class Simulator:
             for name, p in model.named_parameters()
             if p.requires_grad
         ]
-        self.sync = sync = sync.model_copy(update={"num_fragments": min(sync.num_fragments, len(specs))})
+        num_fragments = min(choose_num_fragments([spec.num_values for spec in specs], sync), len(specs))
+        self.sync = sync = sync.model_copy(update={"num_fragments": num_fragments})
         self.manifest = Manifest.build(specs, {}, sync.num_fragments)
         self.fragments = range(sync.num_fragments)
         self.fleet = (fleet_class or Fleet)(task, self.manifest, seed=seed, num_members=num_learners)

@@ -240,12 +240,11 @@ def simulate(job: Job) -> Result:
     """Train isles on the virtual clock. All learners but one share the broker's link."""
     task, sync = make_task(job), sync_of(job)
     sizes = [one.numel() for one in task.build_model(job.seed).parameters()]
-    num_fragments = choose_num_fragments(sizes, sync)
-    bits = sum(sizes) * bits_of(CODECS[0]) + 8 * MESSAGE_BYTES * num_fragments
+    bits = sum(sizes) * bits_of(CODECS[0]) + 8 * MESSAGE_BYTES * choose_num_fragments(sizes, sync)
     transfer_seconds = (job.learners - 1) * bits / job.shape.bits_per_second
     simulator = Simulator(
         task,
-        sync.with_fallbacks({"num_fragments": num_fragments}),
+        sync,
         num_learners=job.learners,
         num_steps=job.steps,
         seed=job.seed,

@@ -26,10 +26,10 @@ UNSPLIT_FRAGMENTS: Final = 4
 """A model of up to this many target fragments keeps its preset's count, even if that is 1."""
 STREAMED_FRAGMENTS: Final = 16
 """Fewest fragments without a preset. Each version is then back early in its interval, even on a full link."""
-STREAMED_VALUES_MIN: Final = 4_000_000
-"""Model size from which that applies. In a smaller one, each fragment's messages and writes cost too much."""
-FRAGMENT_VALUES_MIN: Final = 1 << 14
-"""No fragment is added for fewer values. It would shorten no round, and a lone bias has too noisy a norm to screen."""
+FRAGMENT_VALUES_MIN: Final = 24_576
+"""No fragment is added for fewer values. Its messages would take over a fifth of its bytes, and a lone bias has too
+noisy a norm to screen.
+"""
 
 VALUE_BYTES: Final = 4
 STATE_PARTS: Final = 3
@@ -93,7 +93,7 @@ def choose_num_fragments(tensor_sizes: Sequence[int], sync: SyncSettings) -> int
     if sync.has_explicit_fragments:
         return sync.num_fragments
     total, count = sum(tensor_sizes), sync.num_fragments
-    if total >= STREAMED_VALUES_MIN and "preset" not in sync.model_fields_set:
+    if "preset" not in sync.model_fields_set:
         num_filled = sum(min(size, FRAGMENT_VALUES_MIN) for size in tensor_sizes) // FRAGMENT_VALUES_MIN
         count = max(count, min(STREAMED_FRAGMENTS, num_filled))
     if total > UNSPLIT_FRAGMENTS * FRAGMENT_VALUES:

@@ -6,7 +6,7 @@ from typing import Final
 
 from isles.proto.messages import CHUNK_BYTES, PUSH_BYTES_MAX
 
-MESSAGE_BYTES: Final = 800
+MESSAGE_BYTES: Final = 1100
 """A worker's other traffic in one round of a fragment, in the busier direction, with encryption and TCP's headers."""
 
 

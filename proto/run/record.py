@@ -176,7 +176,7 @@ class SyncSettings(BaseModel):
     num_fragments: Annotated[int, Field(ge=1, le=4096)] = Field(
         default=4,
         description="Number of fragments (P): disjoint sets of tensors that are synchronised in turn. If unset, a new "
-        "run has at least 16 from 4 million parameters on, if it has enough large tensors. A preset keeps its count "
+        "run has 4 to 16 by the model's size, and more from a billion parameters on. A preset keeps its count "
         "up to 268 million, and a budget in rounds always does.",
     )
     codec_up: CodecName = Field(

@@ -112,9 +112,16 @@ def test_an_explicit_or_stored_count_wins_and_a_small_model_keeps_the_presets(pr
 
 @pytest.mark.parametrize(
     ("sizes", "count"),
-    [([10**5] * 39, 4), ([10**5] * 40, 16), ([10**6] * 6, 6), ([10**7] * 50, 16), ([10**7] * 200, 30)],
+    [
+        ([4096] * 12, 4),
+        ([4096] * 60, 10),
+        ([10**5] * 39, 16),
+        ([10**6] * 6, 6),
+        ([10**7] * 50, 16),
+        ([10**7] * 200, 30),
+    ],
 )
-def test_a_default_run_has_at_least_16_fragments_from_four_million_parameters_on(sizes, count):
+def test_a_default_run_has_16_fragments_if_its_model_can_fill_them(sizes, count):
     assert choose_num_fragments(sizes, SyncSettings()) == count
 
 

@@ -56,7 +56,8 @@ def room_for_rounds(trained_clocks: Sequence[int], *, num_versions: int, num_ope
     """Return how many more rounds a learner may open under an automatic interval, or None for no limit.
 
     The first H is chosen before any link is measured, and could queue the whole model on a slow one. So few rounds are
-    open until the run has made as many versions as it has fragments, and each that ends lets the next begin.
+    open until the run has made as many versions as it has fragments, and each that ends lets the next begin. That
+    delays the others by a round, which pays only if it holds back at least half of them.
 
     Args:
         trained_clocks: Each trained fragment's steps since its last contribution.
@@ -65,7 +66,7 @@ def room_for_rounds(trained_clocks: Sequence[int], *, num_versions: int, num_ope
         lead: Its allowed lead, or 0. No fragment is held back for longer, so that a short run gets its rounds.
     """
     count = len(trained_clocks)
-    if count <= FIRST_OPEN_ROUNDS or num_versions >= count or 0 < lead <= max(trained_clocks):
+    if count < 2 * FIRST_OPEN_ROUNDS or num_versions >= count or 0 < lead <= max(trained_clocks):
         return None
     return max(FIRST_OPEN_ROUNDS, ceil(FIRST_OPEN_SHARE * count)) - num_open
 
