@@ -168,8 +168,8 @@ def _input_folder() -> Path:
 
 
 def _script_files() -> ScriptFiles:
-    from isles.ops.compose.mirror import WorkingDirectory
     from isles.ops.compose.script_files import ScriptFiles
+    from isles.ops.launcher.mirror import WorkingDirectory
 
     return ScriptFiles(WorkingDirectory(INPUT_DIR, SCRIPT_DIR, _input_folder()), RESULT_DIR)
 

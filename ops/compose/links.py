@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from isles.ops.compose.mirror import ENTRIES_MAX, is_of_tools
+from isles.ops.launcher.mirror import ENTRIES_MAX, is_of_tools
 from isles.proto.errors import UsageError
 
 HOPS_MAX: Final = 40

@@ -22,10 +22,10 @@ from urllib.parse import quote
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from isles.ops.compose.mirror import WorkingDirectory
 from isles.ops.hosts.bootstrap import COMMAND_SECONDS, PROJECT_VARIABLE, SOURCES_VARIABLE, digest, shortened
 from isles.ops.hosts.requirements import HostRequirements, read_requirements
 from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name
+from isles.ops.launcher.mirror import WorkingDirectory
 from isles.proto.errors import ConfigError, OfflineError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.file_locks import open_folder, try_lock, wait_for_lock

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from isles.ops.compose.mirror import WorkingDirectory, version_of
 from isles.ops.follow.result_folder import FILES_NAME, RUN_MARK, RUNS, ResultFolder, RunMark
 from isles.ops.hosts.bootstrap import append_journal, make_room, read_journal
+from isles.ops.launcher.mirror import WorkingDirectory, version_of
 from isles.proto.errors import UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write, sync_path

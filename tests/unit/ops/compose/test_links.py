@@ -7,7 +7,7 @@ import pytest
 
 from isles.ops.compose import links as links_module
 from isles.ops.compose.links import InputLinks
-from isles.ops.compose.mirror import WorkingDirectory
+from isles.ops.launcher.mirror import WorkingDirectory
 from isles.proto.errors import UsageError
 
 HOST = {"HOST_PWD": "/people/me/isles", "HOST_HOME": "/people/me", "HOST_INPUT_DIR": "../lab"}

@@ -6,8 +6,8 @@ from importlib.metadata import version
 
 import pytest
 
-from isles.ops.compose.mirror import WorkingDirectory
 from isles.ops.compose.requirements import install, remove_unused
+from isles.ops.launcher.mirror import WorkingDirectory
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import make_logger
 from support.packages import write_editable_project, write_wheel

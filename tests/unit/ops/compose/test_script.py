@@ -4,11 +4,11 @@ import os
 
 import pytest
 
-from isles.ops.compose import mirror as mirror_module
 from isles.ops.compose import script
 from isles.ops.compose.env import forwarded_values, unused_variables
 from isles.ops.compose.flags import parse_flags
-from isles.ops.compose.mirror import WorkingDirectory
+from isles.ops.launcher import mirror as mirror_module
+from isles.ops.launcher.mirror import WorkingDirectory
 from isles.proto.errors import ConfigError
 
 
