@@ -159,6 +159,8 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "learners.missing": ("live", "required", "text"),
     "learners.complete": ("live", "required"),
     # worker
+    "trial.ready": ("learner",),
+    "trial.measured": ("learner", "report"),
     "learner.joined": ("learner", "region", "versions", "progress"),
     "budget.ignored": ("budget", "unit", "text"),
     "budget.adopted": ("learner", "budget", "unit"),

@@ -65,6 +65,8 @@ class _ScriptLearner(Learner):
             schedule[LENGTH] = f"{self.script_examples} examples"
         self._options.tokenizer, self._options.schedule = script.tokenizer, {**schedule, **script.fingerprints}
         self._options.is_resumed_by_script = script.first_step > 0
+        if isinstance(script.data, ScriptData):
+            self._options.epoch_steps = max(1, script.data.num_batches // script.data.accumulation)
 
     def claim(self, folders: Sequence[str]) -> None:
         """Reserve the first rank's output folders. Raises ConfigError if another worker has one. Collective."""

@@ -77,6 +77,7 @@ from isles.workers.learner.session.options import (
 )
 from isles.workers.learner.session.ranks import RankSession
 from isles.workers.learner.session.saved_state import parse_state
+from isles.workers.learner.session.trial import TrialSession, is_trial
 from isles.workers.learner.sync.counters import parse_shards
 from isles.workers.learner.telemetry import read_metrics
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
@@ -353,9 +354,12 @@ class Learner:
             self._options.schedule = self._schedule.prepare(self) or self._options.schedule
             averages = self._check_averages()
             self._choose_session()
+            has_ranks = self._session is not self._local
+            if is_trial():
+                self._session = TrialSession(self._options, self._session)
             self._session.start(self._wanted_budget)
             self._start_hooks()
-            self._gate.open(self._session.label, self._leave_and_close, has_ranks=self._session is not self._local)
+            self._gate.open(self._session.label, self._leave_and_close, has_ranks=has_ranks)
             if self._is_own_loop:
                 self._start_own_loop()
             if averages is not None and (self._options.averages or self.record.has_strict_checks):

@@ -133,6 +133,10 @@ class PrivacyGuard:
             self._is_spent = not self._allows_step()
         return self._is_spent
 
+    def look_ahead(self, num_steps: int) -> None:
+        """Ask the slow accountant about these steps now, so that it does not lengthen them."""
+        self._account.allows(self._mechanism(self._sampler.sample_rate), num_steps + 1)
+
     def _allows_step(self) -> bool:
         return self._account.allows(self._mechanism(self._sampler.sample_rate), self._num_draws)
 

@@ -84,6 +84,8 @@ class Options:
     """Set once the loop has read `is_validation_due`."""
     planned_steps: StepCount | None = None
     """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
+    epoch_steps: int = 0
+    """The steps in an epoch of a callback's framework, which may save after them. A trial ends before that."""
 
     def has_private_data(self, record: RunRecord) -> bool:
         """Return whether this learner or its run says so. Nothing about its rows may then leave the site."""

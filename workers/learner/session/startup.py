@@ -74,7 +74,7 @@ def lock_identity(options: Options, should_stop: Callable[[], bool]) -> Identity
     def enter(folder: Path) -> None:
         if options.connect is None and not options.hello.store:  # the built-in trainer has chosen its run
             status = partial(read_status, options.route, options.join_timeout_seconds, should_stop)
-            log, settings = options.log or _default_log(options.hello.id), worker_settings("follow_any_run")
+            log, settings = options.log or default_log(options.hello.id), worker_settings("follow_any_run")
             NextRun(settings, status, log, keeps_all=bool(options.local_tensors)).enter(folder)
 
     if options.owns_checkpoint_dir:
@@ -92,7 +92,7 @@ def lock_identity(options: Options, should_stop: Callable[[], bool]) -> Identity
     )
 
 
-def _default_log(name: str, level: str = "") -> Logger:
+def default_log(name: str, level: str = "") -> Logger:
     """Log to the file that the environment names, or else to standard error, where only warnings are worth a line."""
     file = os.environ.get(variable_name("log.file"))
     level = level or os.environ.get(variable_name("log.level"), "")
@@ -125,11 +125,11 @@ class Startup:
         self._hello = options.hello
         if not options.hello.id:
             self._hello = options.hello.model_copy(update={"id": identity.name, "rejoin": identity.rejoin})
-        self.log = options.log or _default_log(self._name)
+        self.log = options.log or default_log(self._name)
         """The learner's logger."""
         identify(self.log, region=self._hello.region)
         HOP_FAILURES.log_with(self.log.warning)
-        self.progress_log = options.log or _default_log(self._name, "info")
+        self.progress_log = options.log or default_log(self._name, "info")
         if options.privacy is not None:
             self._open_ledger(options.privacy, identity)
         self._connection: Connection

@@ -35,6 +35,7 @@ from isles.workers.learner.devices.selection import choose_device, choose_rank_d
 from isles.workers.learner.identity import IdentityLock, learner_seed
 from isles.workers.learner.optimizers.inner import single_optimizer
 from isles.workers.learner.seeding import worker_seed
+from isles.workers.learner.session.trial import is_trial
 from isles.workers.learner.settings import Precision, WorkerSettings
 from isles.workers.learner.sync.short_run import StepCount
 from isles.workers.sampling.stream import DataStream, as_stream
@@ -214,6 +215,9 @@ class _Worker:
         return self._train(self._read_record()) if outcome == "another run" else outcome
 
     def _read_record(self) -> RunRecord | None:
+        if is_trial():  # which has no broker
+            return None
+
         def read() -> str:
             ask = partial(
                 read_run_record,
