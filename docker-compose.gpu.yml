@@ -26,6 +26,7 @@ services:
   worker: # of docker-compose.region.yml
     deploy: *gpus
     environment: {ISLES_WORKER__DEVICE: cuda, REPLICAS: "${WORKERS:-1}"}
+  plan: *gpu-worker
   evaluator:
     deploy: *gpus
     environment: {REPLICAS: *replicas}

@@ -55,6 +55,7 @@ services:
   worker-asia: *absent
   worker-au: *absent
   evaluator: *absent
+  plan: *absent
 
 networks:
   isles:

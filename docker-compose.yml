@@ -9,6 +9,7 @@
 #                                                                 (before Compose 2.30, add --no-recreate)
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     the same, but only until the next `up`
 #   docker compose run --rm wait                                  wait until the model and summary are in ./results
+#   docker compose run --rm plan                                  before `up`: will this run pay? See docs/guides/sizing.md
 #   docker compose logs dashboard                                 the dashboard's address, with its token
 #   docker compose exec broker isles finish                       end the run early, on all machines
 #   NEXT_RUN=lower-rate docker compose up                         keep the stored run, and start another with this name
@@ -455,6 +456,30 @@ services:
     mem_limit: 512m
     restart: "no"
 
+  plan-keys: # for `plan`, with its own volumes, so that a running run notices nothing
+    <<: *keys
+    profiles: [plan]
+    command: [plan-keys]
+    environment:
+      <<: *keys-environment
+      REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-} au=${AU:-}
+    volumes: ["keys-plan:/keys", "masks-plan:/masks", *project, *input, *data]
+
+  plan:
+    <<: *compute
+    profiles: [plan] # only for `docker compose run --rm plan [--sites N] [--details]`
+    entrypoint: [python, -P, -m, isles.ops.compose.container, isles, trial]
+    command: []
+    environment: *worker-environment
+    volumes: ["keys-plan:/keys:ro", "masks-plan:/masks", "cache:/cache", *input, *data, *mask, *data-in-place]
+    depends_on:
+      plan-keys:
+        condition: service_completed_successfully
+    logging: {driver: none} # its text must stay out of the JSON of `docker compose logs`
+    healthcheck: {disable: true}
+    mem_limit: 0 # no limit: it holds all workers
+    restart: "no"
+
   tail: # has its own container, so that it outlives every other
     <<: *process
     image: isles-broker
@@ -549,5 +574,7 @@ volumes:
   keys-follower:
   keys-dashboard:
   keys-prepare:
+  keys-plan:
   masks:
+  masks-plan:
   progress:

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from isles.ops.planning.capacity.forecast import forecast, planned_round
 from isles.ops.planning.capacity.model import GIGA, site_gbit
-from isles.ops.planning.capacity.settings import PlanSettings
+from isles.ops.planning.capacity.settings import PlanSettings, Rates
 from isles.outer.rounds.automatic import CodecRule, IntervalRule
 from isles.outer.rounds.load import CORES_PER_MERGE, OuterLoad, unhindered_merges
 from isles.proto.rules.automatic import CODECS, INTERVAL_MIN
@@ -76,6 +76,7 @@ class VirtualRun:
             sites=4,
             step_seconds=model.step_seconds,
             cores_per_outer=32,
+            rates=Rates(commit=0.0),  # the clock has no messages or writes
         )
         self.interval, self._codec = INTERVAL_MIN, CODECS[0]
         self.longest_interval = self.interval
@@ -112,7 +113,7 @@ class VirtualRun:
     def _synchronise(self, fragment: int, under_way: set[int], *, is_cold: bool) -> Process:
         rates, billions = self.plan.rates, self._sizes[fragment] / GIGA
         under_way.add(fragment)
-        self._costs.add("submit", billions * rates.blocking / 2, fragment)
+        self._costs.add("submit", billions * rates.blocking / 2 + rates.submit, fragment)
         yield from self._transfer("upload", "bytes_up", fragment)
         begun = self._now
         seconds = billions * (self.plan.sites * rates.contribution + rates.version) / CORES_PER_MERGE

@@ -92,9 +92,8 @@ SHORT_HELP: Final = {
         "--chips --learners --days --chip-failure-years --rounds --vary --compare --plot --json",
     ),
     "plan": ShortHelp(
-        "isles plan --parameters 1B --sites 4 --up-gbit 1",
-        "--model --lora-rank --gpu-memory --parameters --measure --sites --step-seconds --up-gbit --down-gbit "
-        "--interval-steps --num-fragments --plot --json",
+        "isles plan --hosts us=gpu1,eu=gpu2 -- python train.py",
+        "--workers --hosts --sites --up-gbit --down-gbit --model --data --gpu-memory --details --json",
     ),
 }
 """Example and common options of every command."""

@@ -94,7 +94,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "replay": _Entry("isles.ops.cli.replay", "Recompute stored versions and compare them bit for bit."),
         "chaos": _Entry("isles.ops.cli.chaos", "Inject faults into a live run and check the result."),
         "simulate": _Entry("isles.ops.cli.simulate", "Simulate protocol faults or the goodput of a fleet."),
-        "plan": _Entry("isles.ops.cli.plan", "Estimate bandwidth, cores, memory, disk space and cost."),
+        "plan": _Entry("isles.ops.cli.plan", "Predict whether a run pays, and the hardware that it needs."),
     },
 }
 COMMANDS: Final = {name: entry for group in GROUPS.values() for name, entry in group.items()}

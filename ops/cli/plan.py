@@ -1,22 +1,29 @@
-"""`isles plan`: estimate the bandwidth, cores, memory, disk space and cost of a run."""
+"""`isles plan`: predict whether a run pays, and the hardware that it needs."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import SettingOption, setting_options, settings_command
+from isles.ops.cli.plan_trial import SECTION, plan_trial, trial_options, with_measured_rates
+from isles.ops.cli.up import ScriptCommand
 from isles.ops.planning.capacity.settings import PlanSettings
+from isles.ops.planning.payoff.fleet import Fleet, fleet_of_flags
 from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Override, parse_count, resolve
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import UsageError
-from isles.proto.run.record import Scalar
+from isles.proto.rules.automatic import AUTOMATIC, without_fixed
+from isles.proto.rules.sizing import choose_num_fragments
+from isles.proto.run.record import Scalar, SyncSettings
 from isles.workers.learner.settings import WorkerSettings, parse_memory
 from isles.workers.trainer.tasks.settings import TaskSettings
 
@@ -24,8 +31,6 @@ if TYPE_CHECKING:
     from isles.ops.planning.capacity.gpu import GpuPlan
 
 EXIT_DOES_NOT_FIT: Final = 1
-SECTION: Final = "plan"
-"""Section name used in error messages. These settings exist only as flags."""
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {
     "Model and sites": (
@@ -43,29 +48,35 @@ GROUPS: Final[dict[str, tuple[str, ...]]] = {
 TASK_FIELDS: Final = (*names_with(TaskSettings, Trait.AFFECTS_MEMORY), "learning_rate")
 """The rate decides whether the outer whitens."""
 WORKER_FIELDS: Final = names_with(WorkerSettings, Trait.AFFECTS_MEMORY)
-TRAINING_HEADING: Final = "Training, as in `isles up` (need --model)"
+TRAINING_HEADING: Final = "Training, as in `isles up` (need --model or a trial)"
 
-TEXT: Final = """Estimate the links, cores, outers, memory, disk space and egress cost of a run.
+DETAILED: Final = frozenset((*GROUPS["Synchronisation"], *GROUPS["Targets and cost"])) - {"days"}
+"""Without a trial, these settings ask for the details, since most show only there."""
+NUM_TENSORS: Final = 256
+"""Assumed for the fragments of a model of which only the size is known."""
 
-With --model, H is 48 and P is that of a new run. Otherwise the defaults are the published case: 5B parameters,
-8 sites, 1 s steps, H = 24 and 24 fragments. The output compares with data parallel training, and says which H and
-codec a run without sync settings chooses. For several lengths of run, among them --days, it predicts the rounds and
-the time spent waiting for them. It cannot know a loss, so it gives a break-even instead of a speed-up.
+TEXT: Final = """Predict whether a run pays: its time, that of one machine, and the speed-up at equal loss.
 
-With --gpu-memory, it answers whether --model fits into a GPU, and exits with 1 if it does not. The other estimates
-follow if you also describe the sites, as with --sites.
+Give it the flags and the script of `isles up`. It times a few steps of each worker and the links to the hosts, and
+leaves no run behind. With --sites N, it times one worker here, and plans for N such machines.
+
+With only --model or --parameters, nothing runs, and the flags describe the sites. Without those too, it plans the
+published case: 5B parameters, 8 sites, 1 s steps, H = 24 and 24 fragments.
+
+With --gpu-memory, it answers whether --model fits into a GPU, and exits with 1 if it does not.
 """
 
 
 def build(name: str) -> click.Command:
     own: list[click.Parameter] = [
-        click.Option(["--model"], metavar="NAME", help="Hugging Face model or folder. No weights are read."),
+        click.Option(["--model"], metavar="NAME", help="Hugging Face model or folder. Only a trial reads its weights."),
         click.Option(["--revision"], default="", metavar="REVISION", help="Branch, tag or commit of --model."),
         click.Option(["--trust-remote-code"], is_flag=True, help="Let --model run its own Python code."),
         click.Option(["--gpu-memory"], metavar="SIZE", help="Fit --model into a GPU of this size, such as 24GiB."),
-        click.Option(["--measure"], is_flag=True, help="Measure the CPU rates on this machine."),
+        click.Option(["--measure"], is_flag=True, help="Measure the CPU rates on this machine, as a trial does."),
         click.Option(["--parameters"], metavar="N", help="Model size, such as 350M or 5B.  [default: 5B]"),
-        click.Option(["--json", "is_json"], is_flag=True, help="Print one JSON object instead of tables."),
+        click.Option(["--details"], is_flag=True, help="Add the links, cores, memory, disk space and egress cost."),
+        click.Option(["--json", "is_json"], is_flag=True, help="Print one JSON object instead of text."),
         click.Option(
             ["--plot"], type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
             help="Write a plot to this .png or .svg file.",
@@ -81,10 +92,14 @@ def build(name: str) -> click.Command:
         *setting_options("worker", TRAINING_HEADING, own="worker", only=WORKER_FIELDS),
         *setting_options("up", TRAINING_HEADING, own="up", only=("ranks", "parallel")),
     ]
-    return settings_command(name, TEXT, [*own, *options, *training], _run, example="")
+    known = [*own, *options, *training]
+    trial = trial_options(known)
+    callback = partial(_run, frozenset(one.key for one in trial if isinstance(one, SettingOption)))
+    return settings_command(name, TEXT, [*known, *trial], callback, example="", kind=ScriptCommand)
 
 
 def _run(
+    trial_keys: frozenset[str],
     stated: Sequence[Override],
     *,
     model: str | None,
@@ -93,8 +108,13 @@ def _run(
     gpu_memory: str | None,
     measure: bool,
     parameters: str | None,
+    details: bool,
     is_json: bool,
     plot: Path | None,
+    script: Sequence[str],
+    config_file: Path | None,
+    assignments: Sequence[str],
+    **_for_this_start: Any,
 ) -> int:
     if model is not None and parameters is not None:
         raise UsageError("--model and --parameters both give the model's size. Pass only one of them.")
@@ -104,32 +124,51 @@ def _run(
         from isles.ops.terminal.plotting import check_plot
 
         check_plot(plot)
+    source: dict[str, Scalar] = {"model": model, "revision": revision, "trust_remote_code": trust_remote_code}
+    gpu, shows_sites = None, True
+    if script or config_file or assignments or any(one.key in trial_keys for one in stated):
+        if parameters or gpu_memory:
+            flag = "--parameters" if parameters else "--gpu-memory"
+            raise UsageError(f"{flag} plans without a trial. Leave it out, or the script and the flags of `isles up`.")
+        fleet = plan_trial(stated, source, config_file, assignments, script)
+    else:
+        settings, gpu = _plan_flags(stated, source, parameters, gpu_memory, measure=measure)
+        fleet, given = fleet_of_flags(settings), {one.key.removeprefix(f"{SECTION}.") for one in stated}
+        shows_sites = gpu is None or measure or details or not given.isdisjoint(PlanSettings.model_fields)
+        details |= not (model or parameters) or not given.isdisjoint(DETAILED)
+    _print(fleet, gpu, plot, is_json=is_json, shows_sites=shows_sites, details=details)
+    return EXIT_DOES_NOT_FIT if gpu and not gpu.fits else 0
+
+
+def _plan_flags(
+    stated: Sequence[Override],
+    source: Mapping[str, Scalar],
+    parameters: str | None,
+    gpu_memory: str | None,
+    *,
+    measure: bool,
+) -> tuple[PlanSettings, GpuPlan | None]:
+    """Return the settings that the flags and the model's config give, and the plan for a GPU if its size is given."""
     if any(one.key == "task.lora_rank" for one in stated):  # adapters are fp32, so --dtype is about the frozen weights
         stated = [replace(one, key="task.dtype") if one.key == f"{SECTION}.dtype" else one for one in stated]
     given = [one for one in stated if one.key.startswith(f"{SECTION}.")]
-    training = [one for one in stated if one not in given]
-    if model is None and (training or gpu_memory):
+    training, has_model = [one for one in stated if one not in given], source["model"] is not None
+    if not has_model and (training or gpu_memory):
         raise UsageError(
             f"{training[0].source.removeprefix('the flag ') if training else '--gpu-memory'} needs --model."
         )
     if parameters is not None:
         given.append(Override(f"{SECTION}.parameters", str(parse_size(parameters)), "the flag --parameters"))
-    settings = resolve({SECTION: PlanSettings}, flags=given).section(SECTION, PlanSettings)
-    gpu = None
-    if model is not None:
-        source: dict[str, Scalar] = {"model": model, "revision": revision, "trust_remote_code": trust_remote_code}
+    settings, gpu = resolve({SECTION: PlanSettings}, flags=given).section(SECTION, PlanSettings), None
+    is_published = not (has_model or parameters)
+    fixed = settings.model_fields_set | ({"interval_steps"} if is_published else set())
+    settings = settings.model_copy(update={"features": without_fixed(AUTOMATIC, fixed)})
+    if has_model:
         settings, gpu = _plan_model(settings, source, training, gpu_memory)
-    if measure:
-        from isles.ops.planning.capacity.measure import measure_rates
-
-        rates = measure_rates(settings.parameters // settings.num_fragments, settings.sync)
-        settings = settings.model_copy(update={"rates": rates})
-    _print(settings, gpu, is_json=is_json, has_sites=gpu is None or bool(given) or measure)
-    if plot is not None:
-        from isles.ops.planning.capacity.plot import draw
-
-        draw(plot, settings)
-    return EXIT_DOES_NOT_FIT if gpu and not gpu.fits else 0
+    elif parameters and "num_fragments" not in fixed:
+        sizes = [math.ceil(settings.parameters / NUM_TENSORS)] * NUM_TENSORS
+        settings = settings.model_copy(update={"num_fragments": choose_num_fragments(sizes, SyncSettings())})
+    return with_measured_rates(settings) if measure else settings, gpu
 
 
 def _plan_model(
@@ -153,17 +192,39 @@ def _plan_model(
     return with_model(settings, task), plan_gpu(task, worker, gpu_bytes, up.ranks) if gpu_bytes else None
 
 
-def _print(settings: PlanSettings, gpu: GpuPlan | None, *, is_json: bool, has_sites: bool) -> None:
+def _print(
+    fleet: Fleet, gpu: GpuPlan | None, plot: Path | None, *, is_json: bool, shows_sites: bool, details: bool
+) -> None:
+    from rich.text import Text
+
     from isles.ops.format import make_console
     from isles.ops.planning.capacity import report
+    from isles.ops.planning.capacity.forecast import with_choices
+    from isles.ops.planning.payoff.answer import answer_json, answer_lines
+    from isles.ops.planning.payoff.estimate import estimate
 
+    found = estimate(fleet)
+    settings = with_choices(found.settings)
     if is_json:
-        click.echo(report.as_json(settings, **({"gpu": gpu.as_json()} if gpu else {})))
-        return
-    console = make_console()
-    sites = report.render(settings) if has_sites else ["For links, host memory, disk space and cost, add --sites N."]
-    for part in (*(gpu.render() if gpu else ()), *sites):
-        console.print(part, soft_wrap=True)
+        click.echo(
+            report.as_json(settings, answer=answer_json(fleet, found), **({"gpu": gpu.as_json()} if gpu else {}))
+        )
+    else:
+        parts = [*gpu.render(), *([""] if shows_sites else [])] if gpu else []
+        if shows_sites:
+            parts += map(Text, answer_lines(fleet, found))
+            parts += (
+                ["", *report.render(settings)] if details else ["", "For the hardware that it needs, add --details."]
+            )
+        else:
+            parts.append("For links, host memory, disk space and cost, add --sites N --details.")
+        console = make_console()
+        for part in parts:
+            console.print(part, soft_wrap=True)
+    if plot is not None:
+        from isles.ops.planning.capacity.plot import draw
+
+        draw(plot, settings)
 
 
 def parse_size(text: str) -> int:

@@ -64,7 +64,7 @@ HAS_KEYS: Final = Override("broker.keys", "keys", "the run folder")
 """Lets `--bind` pass validation. Every run has keys, and `bind_to_folder` fills in their path."""
 
 
-class _UpCommand(click.Command):
+class ScriptCommand(click.Command):
     """Passes the words after `--` to the callback as `script`. click would take the first for the run folder."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -116,7 +116,7 @@ def build(name: str) -> click.Command:
         chaos_option(),
         *random_options("chaos-", RANDOM_KINDS_WITH_LINKS),
     ]
-    return settings_command(name, TEXT, parameters, _up, example="up.run_dir", kind=_UpCommand)
+    return settings_command(name, TEXT, parameters, _up, example="up.run_dir", kind=ScriptCommand)
 
 
 def _unattended_options() -> list[click.Option]:
@@ -163,7 +163,7 @@ def _up(
 ) -> int:
     if keeps_history:
         stated = [*stated, KEEPS_HISTORY]
-    requested = _load_requested([*stated, HAS_KEYS], config_file, assignments, chaos, script)
+    requested = load_requested([*stated, HAS_KEYS], config_file, assignments, chaos, script)
     check_local(requested)
     if has_dashboard:
         require("aiohttp", "plotly", "prometheus_client")
@@ -199,7 +199,7 @@ def _start_flags(limit_seconds: float | None, on_event: str | None) -> list[str]
     return flags if on_event is None else [*flags, "--on-event", on_event]
 
 
-def _load_requested(
+def load_requested(
     stated: Sequence[Override],
     config_file: Path | None,
     assignments: Sequence[str],

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NoReturn
 
 import click
 
@@ -147,7 +147,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run the isles command in `arguments` and return the container's exit code."""
     command = arguments[0] if arguments else ""
     with suppress(OSError):  # the demo and Hub names need no readable input folder
-        os.chdir(INPUT_DIR if command in ("keys", "region") else _input_folder())  # these two have yet to update it
+        os.chdir(INPUT_DIR if command in ("keys", "region", "plan-keys") else _input_folder())  # they update it
     if command == "keys" and "REGIONS" in os.environ:
         return _check_start("keys", lambda: _logging_errors("keys", _deliver_flags) or run(arguments))
     if command == "claim":
@@ -156,6 +156,10 @@ def main(arguments: Sequence[str]) -> int:
         return _check_start("keys", lambda: _logging_errors("keys", _deliver_region), is_region=True)
     if command == "prepare":
         return _check_start("prepare", lambda: _logging_errors("prepare", _prepare))
+    if command == "plan-keys":
+        return _logging_errors("keys", _deliver_plan)
+    if command == "trial":
+        return _logging_errors("plan", partial(_plan, arguments[1:]))
     if command == "progress":
         from isles.ops.compose.progress import serve
 
@@ -396,6 +400,33 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
         share.write(folder)
     if os.geteuid() == 0 and RESULT_DIR.is_dir() and (own_region is None or flags.script is not None):
         share_folder(RESULT_DIR, PROJECT_DIR, USER, os.environ.get("RESULT_DIR", "RESULT_DIR"))
+
+
+def _deliver_plan(logger: Logger) -> None:
+    """Do for the service `plan` what `keys` does for the workers, which would reach those of a running run."""
+    from isles.ops.compose.env import ENV_FILE, given_variables, hide_file
+    from isles.ops.compose.plan import share_of_plan
+
+    hide_file(INPUT_DIR / ENV_FILE, ENV_MASK)
+    _link_data(Clone.at(PROJECT_DIR), logger, has_script=True)
+    counts = {region: int(count or 0) for region, count in (one.split("=") for one in os.environ["REGIONS"].split())}
+    try:
+        share = share_of_plan(_read_flags(counts, given_variables(PROJECT_DIR), logger))
+    except (IslesError, click.ClickException) as error:  # `docker compose run` shows nothing of a dependency's output
+        share = Share(refusal=f"FLAGS: {error.format_message() if isinstance(error, click.ClickException) else error}")
+    share.write(KEYS_DIR)
+
+
+def _plan(given: Sequence[str], logger: Logger) -> NoReturn:
+    from isles.ops.compose.plan import enter_plan
+    from isles.ops.launcher.mirror import WorkingDirectory
+
+    if (share := Share.read(KEYS_DIR)).refusal:
+        raise ConfigError(share.refusal)
+    if DATA_DIR.is_dir():
+        os.environ["DATA_DIR"] = str(DATA_DIR)
+    work = WorkingDirectory(INPUT_DIR, ROOT / "tmp/plan", _input_folder())
+    sys.exit(run(enter_plan(share, given, work, logger)))
 
 
 def _read_flags(regions: dict[str, int], given: dict[str, str], logger: Logger) -> Flags:

@@ -70,6 +70,8 @@ class Share(BaseModel):
     evaluator_device: str = "auto"
     """Empty on a machine without an evaluator."""
 
+    refusal: str = ""
+    """For `plan`: why FLAGS cannot be used."""
     new_run: list[Setting] | None = None
     """For `prepare` on a machine without workers: the settings of a first worker and its broker, to create the run."""
 

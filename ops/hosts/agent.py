@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 import signal
 import socket
 import time
@@ -213,6 +214,10 @@ class Agent:
                 self._worker.close()
             if self._owns_folder():
                 remove_secret(self._key)
+                if self._job is not None and self._job.is_temporary:
+                    shutil.rmtree(self._folder.path, ignore_errors=True)
+                    with suppress(OSError):  # another worker of the host may still need it
+                        self._folder.path.parent.rmdir()
             for listener in (self._sessions, *self._listeners):
                 listener.close()
             self._drop_session()

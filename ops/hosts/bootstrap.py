@@ -11,6 +11,7 @@ it writes is in one private folder, which several runs and, over NFS, several ho
     runs/<run>/<worker>/       key, checkpoints and logs; the user's code in `tree/`, and its installation in `site/`
 """
 
+import base64
 import configparser
 import contextlib
 import errno
@@ -47,6 +48,7 @@ SYNC_BYTES = 16 << 20
 PARTIAL_SECONDS = 7 * 86_400.0
 """Age at which a partial file is deleted. Its source has probably changed."""
 READ_BYTES = 1 << 20
+ECHO_BYTES = 1 << 14
 OWN_COPY_BYTES = 128 << 20
 """A script gets its own copies of its smallest files up to this total, so that it may edit them. The rest are links."""
 SOURCES_VARIABLE = "${ISLES_SOURCES}"
@@ -636,11 +638,21 @@ class SetupSession:
         facts = {"python": platform.python_version(), "system": platform.system(), "machine": platform.machine()}
         say(result=dict(facts, gpus=[line.rpartition(",")[0] for line in self._gpus], unset=unset_variables()))
         actions = {"open": self._open, "copy": self._copy, "install": self._install, "probe": self._probe}
+        actions["echo"] = self._echo
         request = self._input.request(None)  # the launcher may first download the model
         while request["action"] != "attach":
             say(result=actions[request["action"]](request))
             request = self._input.request(REQUEST_SECONDS)
         os.execv(self._python, [self._python, "-P", "-m", *request["arguments"]])  # noqa: S606
+
+    def _echo(self, request: Any) -> Any:
+        """Read and write some bytes, so that the launcher can time the link. They are random, as ssh may compress."""
+        left = request["read"]
+        while left:
+            left -= len(self._input.read(min(left, READ_BYTES)))
+        for _ in range(request["write"] // ECHO_BYTES):
+            say(progress=base64.b64encode(os.urandom(ECHO_BYTES * 3 // 4)).decode())
+        return {}
 
     def _open(self, request: Any) -> Any:
         self.root = Path(os.path.expanduser(os.path.expandvars(request["folder"] or "~/.cache")), "isles").absolute()

@@ -72,6 +72,8 @@ class Job(_Message):
     num_ranks: int
     orphan_seconds: float
     """Time without a launcher after which the agent stops the worker; 0 for no limit."""
+    is_temporary: bool = False
+    """Whether the agent deletes the worker's folder when it exits."""
 
 
 class Cursor(_Message):

@@ -127,6 +127,24 @@ class ProcessSettings:
     export_flags: Sequence[str] = ()
     """Added to the final `isles export`."""
 
+    def start(self, child: str, folder: RunFolder) -> ChildProcess | RankProcesses:
+        is_worker = self.commands[child][0] == "worker"
+        script = self.script if is_worker else None
+        # A script is shown only its own GPUs. Other children see all of them, and take the one at this index.
+        first_gpu = 0 if script else local_rank(child, self.commands) * self.num_ranks
+        shared = {**self.environment, **({} if self.commands[child][0] == "broker" else hash_seed_variable())}
+
+        def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
+            if script:
+                environment = {**shared, **script.variables[child], **variables}
+                return WorkerScriptProcess(script.command, output=output, environment=environment)
+            environment = {**shared, RANK_VARIABLE: str(first_gpu), **variables}
+            return ChildProcess(self.commands[child], output=output, environment=environment)
+
+        if is_worker and self.num_ranks > 1:
+            return RankProcesses(child, self.num_ranks, start, folder, first_gpu)
+        return start(folder.errors(child), {})
+
 
 class Supervisor:
     """Runs the children until the run ends, and stops all of them on every exit path."""
@@ -326,25 +344,9 @@ class Supervisor:
             self._running[child] = self._hosts.start(child)
             self._logger.info("child.started", child=child, pid=None)
             return
-        is_worker = processes.commands[child][0] == "worker"
-        script = processes.script if is_worker else None
-        # A script is shown only its own GPUs. Other children see all of them, and take the one at this index.
-        first_gpu = 0 if script else local_rank(child, processes.commands) * processes.num_ranks
-        shared = {**processes.environment, **({} if processes.commands[child][0] == "broker" else hash_seed_variable())}
-
-        def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
-            if script:
-                environment = {**shared, **script.variables[child], **variables}
-                return WorkerScriptProcess(script.command, output=output, environment=environment)
-            environment = {**shared, RANK_VARIABLE: str(first_gpu), **variables}
-            return ChildProcess(processes.commands[child], output=output, environment=environment)
-
-        if is_worker and processes.num_ranks > 1:
-            self._running[child] = group = RankProcesses(child, processes.num_ranks, start, self._folder, first_gpu)
-            self._logger.info("child.started", child=child, pid=group.pid, rank_pids=group.pids)
-        else:
-            self._running[child] = process = start(self._folder.errors(child), {})
-            self._logger.info("child.started", child=child, pid=process.pid)
+        self._running[child] = process = processes.start(child, self._folder)
+        ranks = {"rank_pids": process.pids} if isinstance(process, RankProcesses) else {}
+        self._logger.info("child.started", child=child, pid=process.pid, **ranks)
 
     def _stop_rest(self) -> None:
         """Kill and reap remaining children. There are some only after a second interrupt or an internal error."""

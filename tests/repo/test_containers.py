@@ -77,7 +77,7 @@ def test_stop_grace_period_exceeds_shutdown_timeouts(compose: str) -> None:
 
 
 def test_every_service_states_its_memory_limit_and_restart_policy(compose: str) -> None:
-    assert compose.count("mem_limit:") == compose.count("restart:") == 13  # the regions share theirs
+    assert compose.count("mem_limit:") == compose.count("restart:") == 14  # the regions share theirs
 
 
 def test_each_service_mounts_only_its_own_key_read_only(compose: str) -> None:
@@ -130,7 +130,7 @@ def test_without_variables_the_shared_settings_are_unset(compose):
 
 def test_every_lasting_service_comes_back_after_a_reboot_unless_it_was_stopped(compose):
     policies = {name: service["restart"] for name, service in yaml.safe_load(compose)["services"].items()}
-    one_off = {"keys", "region-keys", "prepare", "wait", "tail", "rollback"}
+    one_off = {"keys", "region-keys", "prepare", "wait", "tail", "rollback", "plan-keys", "plan"}
     assert policies == {name: "no" if name in one_off else "unless-stopped" for name in policies}
 
 

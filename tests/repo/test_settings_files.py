@@ -44,7 +44,7 @@ def test_every_variable_of_the_compose_file_is_a_valid_setting(root: Path) -> No
     assert services.pop("prepare") == services.pop("follower") == services.pop("wait") == {}
     assert services.pop("rollback") == services.pop("relay") == {}
     assert services.pop("region-keys") == {"ISLES_WORKER__AWAIT_RUN": "true"}
-    assert services.pop("progress") == {}
+    assert services.pop("progress") == services.pop("plan") == {}
     assert services.pop("worker") == {"ISLES_WORKER__INVITE": "/keys/worker.key"}
     regional = {f"{kind}-{region}" for kind in ("relay", "worker") for region in ("us", "eu", "asia", "au")}
     assert set(services) == {"broker", "outer", "evaluator", "dashboard", *regional}

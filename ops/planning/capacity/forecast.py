@@ -15,6 +15,7 @@ from isles.proto.rules.lead import run_seconds
 from isles.proto.rules.round_plan import RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.rules.sizing import bits_of
 from isles.proto.rules.transfers import MESSAGE_BYTES, transfer_round_trips
+from isles.proto.run.features import AUTO_CODEC, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.run.record import Budget
 from isles.proto.runtime.digests import digest_of
 
@@ -61,11 +62,21 @@ def forecast(settings: PlanSettings, progress: float) -> Forecast:
     for _ in CODECS:  # enough rounds to reach any of them
         run = planned_round(settings, progress, found.codec, is_whitened=found.is_whitened)
         interval, limit = IntervalRule(run).choose()
-        is_whitened = _whitens(settings, progress, found.codec, interval)
-        found = Forecast(
-            progress, interval, limit, CodecRule(run).choose(interval), IntervalRule(run).bounds(), is_whitened
-        )
+        if AUTO_INTERVAL not in settings.features:
+            interval, limit = settings.interval_steps, "setting"
+        is_whitened = AUTO_OUTER_STEP in settings.features and _whitens(settings, progress, found.codec, interval)
+        codec = CodecRule(run).choose(interval) if AUTO_CODEC in settings.features else settings.codec_up
+        found = Forecast(progress, interval, limit, codec, IntervalRule(run).bounds(), is_whitened)
     return found
+
+
+def with_choices(settings: PlanSettings) -> PlanSettings:
+    """Fill in the shortest H and the finest codec that the run chooses, which need the most hardware."""
+    stages = [forecast(settings, progress) for progress in (0.0, 0.5, 1.0)]
+    chosen: dict[str, int | str] = {"interval_steps": min(one.interval_steps for one in stages)}
+    if AUTO_CODEC in settings.features:
+        chosen |= dict.fromkeys(("codec_up", "codec_down"), max((one.codec for one in stages), key=bits_of))
+    return settings.model_copy(update=chosen)
 
 
 def duration(settings: PlanSettings) -> Duration:
@@ -86,7 +97,7 @@ def duration(settings: PlanSettings) -> Duration:
 
 def round_seconds(settings: PlanSettings, codec: str, *, is_whitened: bool, waits_first: bool = False) -> float:
     """Return the shortest time for a version of every fragment. All fragments share the outers and the links."""
-    costs, merging = _costs(settings, codec), merge_seconds(settings, is_whitened=is_whitened)
+    costs, merging = site_costs(settings, codec), merge_seconds(settings, is_whitened=is_whitened)
     share = settings.size.largest_values / settings.parameters
     unqueued = costs.upload_seconds + share * merging + costs.download_seconds
     busiest = max(merging, costs.link_seconds or 0.0)
@@ -100,7 +111,7 @@ def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whi
     site = site.changed(
         step_seconds=settings.step_seconds,
         tokens_per_second=1 / settings.step_seconds,
-        costs=_costs(settings, codec),
+        costs=site_costs(settings, codec),
         scale_max=_scale_max(settings),
     )
     head = VersionInfo(fragment=0, version=0, parameters_digest=digest_of(b""))
@@ -111,6 +122,7 @@ def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whi
         head.changed(tokens_total=round(progress * num_tokens)),
         contributions=(),
         learners=[site.changed(learner=f"site-{number}") for number in range(settings.sites)],
+        bandwidth_mbit=settings.bandwidth_mbit,
         num_model_values=settings.parameters,
         outer_seconds=merge_seconds(settings, is_whitened=is_whitened),
         rounds_wanted=plan.rounds,
@@ -134,7 +146,8 @@ def _scale_max(settings: PlanSettings) -> float:
 def _plan(settings: PlanSettings, codec: str, *, is_whitened: bool) -> RoundPlan:
     """Return the broker's plan after its first rounds, which are coarse and not whitened. Two sites stand for all."""
     sites = (SITE, "peer")[: settings.sites]
-    run, plan = RunShape(settings.sync, AUTOMATIC, len(sites) * settings.run_steps), RoundPlan()
+    tokens, has_cap, plan = len(sites) * settings.run_steps, bool(settings.bandwidth_mbit), RoundPlan()
+    run = RunShape(settings.sync, settings.features, tokens, settings.min_rounds, has_cap)
     first = round_seconds(settings, CODECS[0], is_whitened=False)
     for seconds in (first, round_seconds(settings, codec, is_whitened=is_whitened)):
         timing = Timing(can_wait=True, waits_to_whiten=is_whitened and plan.waits_first)
@@ -143,7 +156,7 @@ def _plan(settings: PlanSettings, codec: str, *, is_whitened: bool) -> RoundPlan
     return plan
 
 
-def _costs(settings: PlanSettings, codec: str) -> SyncCosts:
+def site_costs(settings: PlanSettings, codec: str) -> SyncCosts:
     """Return what a learner would report. Its transfer times include the coding, half in each direction."""
     billions, rates = settings.parameters / GIGA, settings.rates
     bits = bits_of(codec) + 8 * MESSAGE_BYTES * settings.size.num_fragments / settings.parameters
@@ -158,7 +171,7 @@ def _costs(settings: PlanSettings, codec: str) -> SyncCosts:
         round_trips=trips_up + trips_down,
         upload_seconds=trips_up * settings.round_trip_seconds + share * up,
         download_seconds=trips_down * settings.round_trip_seconds + share * down,
-        cycle_seconds=billions * rates.blocking,
+        cycle_seconds=billions * rates.blocking + settings.num_fragments * rates.submit,
         cycle_bytes=settings.size.payload_bytes(codec),
         link_seconds=max(up, down),
         payload_seconds=share * (2 * up + down),

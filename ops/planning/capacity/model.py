@@ -235,7 +235,8 @@ def site_gbit(settings: PlanSettings, link_gbit: float, num_sites: int) -> float
 def merge_seconds(settings: PlanSettings, *, is_whitened: bool = True) -> float:
     """Return the time for one version of every fragment, with the states in memory."""
     version = settings.rates.version if is_whitened else settings.rates.unwhitened_version
-    return _outer_seconds(settings, settings.sites * settings.rates.contribution + version)
+    commits = settings.rates.commit * settings.num_fragments / min(settings.outers, settings.num_fragments)
+    return _outer_seconds(settings, settings.sites * settings.rates.contribution + version) + commits
 
 
 def _outer_seconds(settings: PlanSettings, rate: float) -> float:

@@ -30,7 +30,7 @@ from isles.ops.planning.capacity.settings import (
     SLOWDOWN,
     PlanSettings,
 )
-from isles.proto.rules.lead import is_one_machine_quicker
+from isles.proto.rules.automatic import AUTOMATIC
 from isles.proto.rules.round_plan import MODE_TEXTS
 from isles.proto.rules.sizing import bits_of
 
@@ -77,7 +77,12 @@ def as_json(settings: PlanSettings, **more: Any) -> str:
     return json.dumps(plain | more, indent=2)
 
 
+def _without_sync_settings(settings: PlanSettings) -> PlanSettings:
+    return settings.model_copy(update={"features": AUTOMATIC, "min_rounds": "auto", "bandwidth_mbit": None})
+
+
 def _predictions(settings: PlanSettings) -> dict[str, Any]:
+    settings = _without_sync_settings(settings)
     return {
         "automatic": [asdict(forecast(settings, progress)) for progress in STAGES.values()],
         "durations": [asdict(found) for found in _durations(settings)],
@@ -102,7 +107,7 @@ def render(settings: PlanSettings) -> list[RenderableType]:
 
     up, down = value_bits(settings)
     head = (
-        f"{amount(settings.parameters)} parameters at {settings.sites} sites, steps of {settings.step_seconds:g} s, "
+        f"{amount(settings.parameters)} parameters at {settings.sites} sites, steps of {settings.step_seconds:.3g} s, "
         f"H = {settings.interval_steps}, P = {settings.num_fragments}; {settings.codec_up} up with {up:.3g} bits a "
         f"value, {settings.codec_down} down with {down:.3g}"
     )
@@ -111,14 +116,21 @@ def render(settings: PlanSettings) -> list[RenderableType]:
         _bandwidth_table(settings),
         *[Text(line) for line in summary_lines(settings, needs(settings))],
         _process_table(settings),
+        *_default_run(_without_sync_settings(settings)),
+    ]
+
+
+def _default_run(settings: PlanSettings) -> list[RenderableType]:
+    from rich.text import Text
+
+    return [
         Text(f"Without sync settings, a run with {_outers_text(settings)} chooses:"),
         _automatic_table(settings),
         *[Text(line) for line in _pause_lines(settings)],
-        Text(f"By its length, such a run takes (the last row is --days {settings.days:g}):"),
+        Text("By its length, such a run takes (the last row is the planned one):"),
         _duration_table(settings),
         Text(_mode_text(duration(settings))),
         Text(_slow_case_text(settings.slow_case)),
-        Text(_break_even_text(settings)),
     ]
 
 
@@ -144,6 +156,8 @@ def _duration_table(settings: PlanSettings) -> Table:
 
 def _pause_lines(settings: PlanSettings) -> list[str]:
     """Say if the assumed pause of a GPU lengthens H, and give H without it."""
+    if settings.rates.is_local and settings.rates.blocking > settings.rates.learner:  # a CPU's, which was measured
+        return []
     unpaused = settings.model_copy(update={"rates": settings.rates.model_copy(update={"blocking": 0.0})})
     without = [forecast(unpaused, progress).interval_steps for progress in STAGES.values()]
     if without == [forecast(settings, progress).interval_steps for progress in STAGES.values()]:
@@ -168,12 +182,8 @@ def _slow_case_text(slow: PlanSettings) -> str:
     )
 
 
-def _break_even_text(settings: PlanSettings) -> str:
-    text = "To reach their loss sooner than one site, the sites must be worth more machines than the break-even."
-    slower = [one.steps for one in _durations(settings) if is_one_machine_quicker(one.break_even, settings.sites)]
-    return (
-        f"{text}\nWith {max(slower):,} steps a site or fewer, one site alone is probably quicker." if slower else text
-    )
+def _length_text(settings: PlanSettings) -> str:
+    return f"{settings.days:.3g} days" if settings.days >= 2 else seconds_text(settings.days * DAY_SECONDS)
 
 
 def _outers_text(settings: PlanSettings) -> str:
@@ -192,7 +202,7 @@ def _automatic_table(settings: PlanSettings) -> Table:
 
 
 def _bandwidth_table(settings: PlanSettings) -> Table:
-    table = make_table(("link", ""), ("Gbit/s", "capacity", "used", f"in {settings.days:g} days", "egress"))
+    table = make_table(("link", ""), ("Gbit/s", "capacity", "used", f"in {_length_text(settings)}", "egress"))
     table.columns[0].no_wrap = False  # wrap the label, not the numbers, in a narrow terminal
     wanted, mean, published = baseline_loads(settings)
     for load, paid in ((wanted, mean), (published, published)):
@@ -250,7 +260,7 @@ def summary_lines(settings: PlanSettings, found: Requirements) -> list[str]:
     lines += _resource_lines(settings, found)
     lines.append(
         f"Merge records stay in the broker's index: {bytes_text(merge_record_bytes(settings))} after "
-        f"{settings.days:g} days."
+        f"{_length_text(settings)}."
     )
     if settings.parameters == PUBLISHED_PARAMETERS and settings.sites == 8:
         lines.append(

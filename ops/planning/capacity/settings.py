@@ -6,9 +6,10 @@ from typing import Annotated, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from isles.proto.rules.automatic import AUTOMATIC
 from isles.proto.rules.sizing import ModelSize
 from isles.proto.run.codec_names import CodecName
-from isles.proto.run.record import ApplyRule, NotNegative, Positive, Share, SyncSettings
+from isles.proto.run.record import ApplyRule, Features, MinRounds, NotNegative, Positive, Share, SyncSettings
 
 DAY_SECONDS: Final = 86_400.0
 SITES_MAX: Final = 1024
@@ -47,6 +48,10 @@ class Rates(BaseModel):
     """A learner or an outer checks and decodes one part of a checkpoint."""
     blocking: float = 1.0
     """Training waits for a snapshot and for applying a version. Assumed: two copies between GPU and host at 8 GB/s."""
+    commit: float = 0.01
+    """For each fragment, whatever its size: the messages and synced writes of a version, in seconds."""
+    submit: float = 0.002
+    """The same for a learner's contribution."""
     is_local: bool = False
     """Whether they were measured on this machine."""
 
@@ -104,6 +109,10 @@ class PlanSettings(BaseModel):
     payload_cache_bytes: Annotated[int, Field(ge=0)] = Field(
         default=512 << 20, description="Outer memory for payloads awaiting a merge, in bytes."
     )
+
+    features: Features = Field(default=AUTOMATIC, description="The run's features. Given sync settings remove some.")
+    min_rounds: MinRounds | Literal["auto"] = Field(default="auto", description="Rounds that the workers wait for.")
+    bandwidth_mbit: Positive | None = Field(default=None, description="Cap on each site's traffic, in Mbit/s.")
 
     utilisation_max: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = Field(
         default=0.8,

@@ -49,8 +49,24 @@ def test_no_p_is_suggested_for_an_excessive_round_trip(capsys: pytest.CaptureFix
     assert "no P is enough, raise tau" in printed
 
 
+def test_the_answer_comes_first_and_the_details_behind_their_flag(capsys: pytest.CaptureFixture[str]) -> None:
+    flags = ("--parameters", "350M", "--sites", "4", "--days", "1")
+    brief, detailed = planned(capsys, *flags)[1], planned(capsys, *flags, "--details")[1]
+    assert [line.partition(":")[0] for line in brief.splitlines()[:3]] == ["One machine", "4 workers", "Speed-up"]
+    assert ("Merging needs" in brief, "Merging needs" in detailed) == (False, True)
+
+
+def test_the_hardware_is_sized_for_the_default_runs_shortest_interval(capsys: pytest.CaptureFixture[str]) -> None:
+    plan = json.loads(planned(capsys, "--json", "--parameters", "12B", "--sites", "4")[1])
+    assert plan["settings"]["interval_steps"] == min(one["interval_steps"] for one in plan["automatic"]) > 48
+    assert bits_of(plan["settings"]["codec_up"]) == max(bits_of(one["codec"]) for one in plan["automatic"])
+    assert plan["settings"]["num_fragments"] > 100
+
+
 def test_json_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
-    code, printed = planned(capsys, "--json", "--parameters", "350M", "--sites", "3", "--bits-up", "1.5")
+    code, printed = planned(
+        capsys, *["--json", "--parameters", "350M", "--sites", "3", "--bits-up", "1.5", "--interval-steps", "24"]
+    )
     plan = json.loads(printed)
     assert code == 0
     assert plan["settings"]["parameters"] == 350_000_000
@@ -66,6 +82,10 @@ def test_json_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
     ("flags", "expected"),
     [
         (("--parameters", "many"), "write it as 350M, 5B"),
+        (("--days", "2", "--", "python"), "--days plans without a trial"),
+        (("--parameters", "1B", "--workers", "2"), "--parameters plans without a trial"),
+        (("--sites", "3", "--workers", "2"), "Leave out --workers and --hosts"),
+        (("--batch-size", "2", "--", "python"), "applies only to the built-in worker"),
         (("--sites", "0"), "must be a whole number from 1 to 1024"),
         (("--codec-up", "zip"), "codec_up"),
         (("--plot", "figure.pdf"), "ends with .png or .svg"),
@@ -77,6 +97,12 @@ def test_invalid_options_are_refused(flags: tuple[str, ...], expected: str, caps
     assert code == 2
     assert expected in printed
     assert len(printed.splitlines()) == 1
+
+
+def test_a_stored_run_is_not_taken_for_the_demo(tmp_path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "config.toml").touch()
+    code, printed = planned(capsys, str(tmp_path), "--workers", "2")
+    assert (code, "Give the flags that started it" in printed) == (2, True)
 
 
 def test_size_suffixes_are_parsed() -> None:

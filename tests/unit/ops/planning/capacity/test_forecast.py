@@ -4,10 +4,10 @@ import pytest
 
 from isles.ops.planning.capacity.forecast import duration, forecast
 from isles.ops.planning.capacity.model import join_seconds, restart_seconds, site_gbit
-from isles.ops.planning.capacity.report import _break_even_text, render
+from isles.ops.planning.capacity.report import render
 from isles.ops.planning.capacity.settings import PlanSettings
 
-RATES = {"contribution": 1, "version": 40, "learner": 8, "load": 4, "blocking": 0}
+RATES = {"contribution": 1, "version": 40, "learner": 8, "load": 4, "blocking": 0, "commit": 0, "submit": 0}
 
 
 def plan(**given):
@@ -57,10 +57,9 @@ def test_sites_that_would_mostly_wait_take_their_steps_between_the_rounds(rate, 
     assert found.seconds == 20 + rounds * found.round_seconds == pytest.approx(20 * found.break_even)
 
 
-@pytest.mark.parametrize(("parameters", "is_slower"), [(10**9, True), (10**6, False)])
-def test_the_plan_says_when_one_site_is_probably_quicker(parameters, is_slower):
-    text = _break_even_text(plan(parameters=parameters, sites=2, step_seconds=0.5))
-    assert ("With 100 steps a site or fewer, one site alone is probably quicker" in text) == is_slower
+def test_a_run_with_a_fixed_interval_waits_only_for_its_last_version():
+    found = lasting(100, interval_steps=25, features=())
+    assert (found.mode, found.rounds, found.waiting_seconds) == ("free", 4, 16)
 
 
 @pytest.mark.parametrize(("blocking", "sets_interval"), [(5, True), (0.1, False)])

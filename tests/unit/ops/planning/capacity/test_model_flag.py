@@ -5,7 +5,6 @@ import json
 import pytest
 
 from isles.ops.cli.main import run
-from isles.proto.run.record import SyncSettings
 
 pytestmark = pytest.mark.long
 
@@ -42,7 +41,7 @@ def test_a_config_alone_gives_the_sizes_of_a_new_run(plan, folder, is_tied):
     layer = WIDTH * (2 * 4096 + 2 * 1024 + 3 * INNER + 2)
     assert found["settings"]["parameters"] == LAYERS * layer + (2 - is_tied) * VOCABULARY * WIDTH + WIDTH
     assert found["settings"]["num_fragments"] > 100
-    assert found["settings"]["interval_steps"] == SyncSettings().interval_steps
+    assert found["settings"]["interval_steps"] == found["automatic"][0]["interval_steps"]
     assert found["needs"]["device_bytes"] == 2 * 4 * VOCABULARY * WIDTH
 
 
@@ -75,7 +74,7 @@ def test_bad_input_gives_a_clear_error(flags, text, folder, capsys):
 
 @pytest.mark.parametrize("codec", ["step1.5", "fp32"])
 def test_measured_rates_decide_the_cores(plan, codec):
-    found = plan("--measure", "--parameters", "2M", "--step-seconds", 0.001, "--codec-down", codec)
+    found = plan("--measure", "--parameters=2M", "--step-seconds=0.001", "--interval-steps=24", "--codec-down", codec)
     rates = found["settings"]["rates"]
     assert rates["is_local"]
     assert rates["learner"] > 0

@@ -114,7 +114,7 @@ def test_an_8b_lora_run_fits_beside_its_evaluator(llama_8b, capsys, gibibytes, f
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("flags", [[], ["--sites=2"]])
+@pytest.mark.parametrize("flags", [[], ["--sites=2", "--details"]])
 def test_the_plan_for_a_gpu_answers_first_and_adds_the_sites_on_request(tiny_model, capsys, flags):
     assert run(["plan", f"--model={tiny_model()}", "--gpu-memory=24GiB", *flags]) == 0
     output = capsys.readouterr().out

@@ -1,0 +1,55 @@
+"""`docker compose run --rm plan`: `isles plan` for the run that `.env` describes. It uses no volume of a run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from isles.ops.compose.flags import SCRIPT_KEYS, Flags
+from isles.ops.compose.requirements import install
+from isles.ops.compose.share import Share
+from isles.ops.launcher.mirror import WorkingDirectory
+from isles.ops.processes.child_process import THREAD_VARIABLES
+from isles.proto.config.loader import variable_name
+from isles.proto.observability.logs import Logger
+
+
+def share_of_plan(flags: Flags) -> Share:
+    """Return what all workers get, with the flags of `isles up` that give the regions their workers and settings."""
+    share = flags.share_of("worker-of-any-region")
+    share.defining_data = None
+    share.settings = [one for one in share.settings if one.key != "worker.await_run"]
+    share.words = ["--workers=" + ",".join(f"{region}={count}" for region, count in flags.regions.items())]
+    for key, value in flags.regional.items():
+        worker, _, name = key.rpartition(".")
+        region = worker.removesuffix("-0")
+        share.words += [f"--set=worker.{region}-{n}.{name}={value}" for n in range(flags.regions[region])]
+    return share
+
+
+def enter_plan(share: Share, given: Sequence[str], work: WorkingDirectory, logger: Logger) -> list[str]:
+    """Set this process up as a worker's container would be, and return the arguments of `isles plan`.
+
+    Args:
+        share: The result of `share_of_plan`.
+        given: The user's own flags.
+        work: A scratch directory for a script's requirements.
+        logger: Is told of their installation.
+    """
+    share.apply(os.environ)
+    has_sites = any(word.partition("=")[0] == "--sites" for word in given)
+    arguments = ["plan", *([] if has_sites else share.words), *given]
+    if (script := share.script) is None:
+        return arguments
+    if threads := os.environ.get(variable_name("worker.threads")):
+        os.environ.update(dict.fromkeys(THREAD_VARIABLES, threads))
+    for key in (*SCRIPT_KEYS, "worker.device"):  # which `isles up` refuses for a script
+        os.environ.pop(variable_name(key), None)
+    work.parent.mkdir(parents=True, exist_ok=True)
+    if script.requirements:
+        programs = install(script.requirements, Path(work.parent, "_environments"), work, logger) / "bin"
+        os.environ["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
+    os.chdir(work.update())
+    os.environ.update(script.variables)
+    return [*arguments, "--", *script.command]

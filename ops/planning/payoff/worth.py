@@ -1,0 +1,84 @@
+"""How many machines a fleet is worth at equal loss, interpolated between this project's measurements. No I/O.
+
+The *worth* is the steps that one machine needs for the fleet's final loss, over the steps of one of its workers. See
+"More workers" in `docs/benchmarks.md`. A test derives the tables from the results in `benchmarks/`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+
+class Range(NamedTuple):
+    low: float
+    high: float
+
+    @property
+    def middle(self) -> float:
+        return math.sqrt(self.low * self.high)
+
+    def times(self, factor: float) -> Range:
+        return Range(factor * self.low, factor * self.high)
+
+
+SHORT_RUNS: Final[Mapping[int, Mapping[int, Mapping[int, tuple[float, float]]]]] = {
+    100: {
+        1: {2: (0.96, 1.97), 4: (1.40, 3.05), 8: (1.63, 4.19)},
+        32: {2: (0.95, 1.66), 4: (1.17, 2.32), 8: (1.51, 3.77)},
+    },
+    400: {
+        1: {2: (1.97, 2.62), 4: (2.77, 4.77), 8: (4.15, 8.04)},
+        32: {2: (1.07, 1.53), 4: (1.48, 2.10), 8: (1.78, 2.61)},
+    },
+}
+"""A worker's steps -> the steps in a round's time -> workers -> the lowest and highest worth of four workloads."""
+LONG_STEPS: Final = 3200
+LONG_RUNS: Final[Mapping[int, Mapping[int, float]]] = {1: {4: 5.34, 8: 12.58}, 48: {4: 4.31, 8: 6.34}}
+"""The same for one workload with `LONG_STEPS`. One machine's weight decay was not tuned, so these are upper ends."""
+TUNED_WORTH: Final = 2.34
+"""The lowest worth of four real workers on a slow link against a tuned machine. It scales the lower ends."""
+STEPS_MIN: Final = 10
+"""With so few steps, workers are taken to be worth only one machine."""
+WORKERS_MAX: Final = 8
+"""Beyond it, the lower end stays, and the upper grows with the square root, as it did up to 32 workers."""
+
+
+def worth(num_workers: float, num_steps: float, round_steps: float) -> Range:
+    """Return the range of the worth, scaled down to at most the number of workers.
+
+    Args:
+        num_workers: The fleet's summed speed, as a multiple of its fastest worker's.
+        num_steps: That worker's steps in the run.
+        round_steps: Its steps in the time of a round.
+    """
+    tuned = TUNED_WORTH / LONG_RUNS[48][4]
+    long_runs = {steps: {count: (tuned * one, one) for count, one in row.items()} for steps, row in LONG_RUNS.items()}
+
+    def of_workers(row: Mapping[int, tuple[float, float]]) -> Range:
+        capped = {count: Range(low, high).times(min(1.0, count / high)) for count, (low, high) in row.items()}
+        low, high = _interpolate({1: Range(1.0, 1.0), **capped}, num_workers)
+        return Range(low, high * math.sqrt(max(1.0, num_workers / WORKERS_MAX)))
+
+    by_steps = {
+        steps: _interpolate({length: of_workers(row) for length, row in table.items()}, round_steps)
+        for steps, table in {**SHORT_RUNS, LONG_STEPS: long_runs}.items()
+    }
+    return _interpolate({STEPS_MIN: Range(min(1.0, by_steps[100].low), 1.0), **by_steps}, num_steps)
+
+
+def is_measured(num_workers: float, num_steps: float) -> bool:
+    """Return whether a run lies between the measured ones."""
+    return round(num_workers) <= WORKERS_MAX and min(SHORT_RUNS) <= round(num_steps) <= LONG_STEPS
+
+
+def _interpolate(points: Mapping[int, Range], place: float) -> Range:
+    """Interpolate on logarithmic scales. Beyond the ends, their values hold."""
+    place = max(place, min(points))
+    for (left, before), (right, after) in pairwise(sorted(points.items())):
+        if place <= right:
+            share = math.log(place / left) / math.log(right / left)
+            return Range(*(one * (other / one) ** share for one, other in zip(before, after, strict=True)))
+    return points[max(points)]
