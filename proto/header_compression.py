@@ -2,52 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import zlib
 from typing import Final
-
-import zstandard
 
 from isles.proto.errors import MessageError
 
+MARK: Final = b"\xc1"
+"""Precedes a raw deflate stream. msgpack never uses this byte."""
 EXPANDED_BYTES_MAX: Final = 1 << 16
 """Larger headers are sent as they are, so a few bytes from a peer cannot claim much memory."""
-LEVEL: Final = 3
+WINDOW_BITS: Final = 12
+MEMORY_LEVEL: Final = 4
+"""With the window, enough for the dictionary and a header. Larger tables would take longer to clear than to use."""
 
 
-class HeaderCompression:
-    """zstd with a dictionary that both ends know. Thread-safe."""
+def compress(header: bytes, dictionary: bytes) -> bytes:
+    """Return the header in its shorter form."""
+    if len(header) > EXPANDED_BYTES_MAX:
+        return header
+    stream = zlib.compressobj(wbits=-WINDOW_BITS, memLevel=MEMORY_LEVEL, zdict=dictionary)
+    return min(header, MARK + stream.compress(header) + stream.flush(), key=len)
 
-    def __init__(self, dictionary: bytes) -> None:
-        self._dictionary = dictionary
-        self._idle: list[tuple[zstandard.ZstdCompressor, zstandard.ZstdDecompressor]] = []
 
-    @contextmanager
-    def _contexts(self) -> Iterator[tuple[zstandard.ZstdCompressor, zstandard.ZstdDecompressor]]:
-        """Lend contexts that no other thread uses. Making new ones takes twenty times as long as a header."""
-        try:
-            contexts = self._idle.pop()
-        except IndexError:
-            words = zstandard.ZstdCompressionDict(self._dictionary, zstandard.DICT_TYPE_RAWCONTENT)
-            contexts = zstandard.ZstdCompressor(LEVEL, words), zstandard.ZstdDecompressor(words)
-        yield contexts
-        self._idle.append(contexts)
-
-    def compress(self, header: bytes) -> bytes:
-        """Return the header in its shorter form."""
-        if len(header) > EXPANDED_BYTES_MAX:
-            return header
-        with self._contexts() as (compressor, _):
-            return min(header, compressor.compress(header), key=len)
-
-    def expand(self, header: bytes | memoryview) -> bytes | memoryview:
-        """Undo `compress`. Raises MessageError for an invalid or oversized frame."""
-        if header[: len(zstandard.FRAME_HEADER)] != zstandard.FRAME_HEADER:
-            return header
-        try:
-            if not 0 < zstandard.frame_content_size(header) <= EXPANDED_BYTES_MAX:
-                raise MessageError(f"a compressed header must expand to at most {EXPANDED_BYTES_MAX} bytes")
-            with self._contexts() as (_, decompressor):
-                return decompressor.decompress(header, allow_extra_data=False)
-        except zstandard.ZstdError as error:
-            raise MessageError(f"a header of {len(header)} bytes is not a valid zstd frame") from error
+def expand(header: bytes | memoryview, dictionary: bytes) -> bytes | memoryview:
+    """Undo `compress`. Raises MessageError for an invalid or oversized stream."""
+    if header[:1] != MARK:
+        return header
+    stream = zlib.decompressobj(-WINDOW_BITS, dictionary)
+    try:
+        expanded = stream.decompress(header[1:], EXPANDED_BYTES_MAX + 1)
+    except zlib.error as error:
+        raise MessageError(f"a header of {len(header)} bytes is not a valid deflate stream") from error
+    if len(expanded) > EXPANDED_BYTES_MAX:
+        raise MessageError(f"a compressed header must expand to at most {EXPANDED_BYTES_MAX} bytes")
+    if not stream.eof or stream.unused_data:
+        raise MessageError(f"a header of {len(header)} bytes is not one whole deflate stream")
+    return expanded

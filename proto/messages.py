@@ -31,7 +31,7 @@ from pydantic_core import CoreSchema, core_schema
 
 from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
 from isles.proto.errors import MessageError, place_of, printable
-from isles.proto.header_compression import HeaderCompression
+from isles.proto.header_compression import compress, expand
 from isles.proto.run.budget_cuts import BudgetCuts
 from isles.proto.run.decay import DECAY_CHARACTERS_MAX
 from isles.proto.run.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
@@ -2001,7 +2001,7 @@ def pack(message: Message) -> bytes:
 def pack_for_wire(message: Message) -> bytes:
     """Serialise a header for a process of this release, or for any if it is `Versioned`. Never store the result."""
     header = pack(message)
-    return header if isinstance(message, Versioned) else _COMPRESSION.compress(header)
+    return header if isinstance(message, Versioned) else compress(header, _DICTIONARY)
 
 
 _FREQUENT: Final[tuple[type[Part], ...]] = (
@@ -2009,15 +2009,15 @@ _FREQUENT: Final[tuple[type[Part], ...]] = (
     Alive, Workload, RunState, Scaling, Progress, LearnerReport, SyncCosts, Timing, Hint, Credit, Fetch,
     NewVersion, VersionInfo, SyncChoices, Row, Offer, Contribution, BlobRef,
 )  # fmt: skip
-_COMPRESSION: Final = HeaderCompression(
-    b"".join(map(msgpack.packb, dict.fromkeys(name for part in _FREQUENT for name in part.model_fields)))
+_DICTIONARY: Final = b"".join(
+    map(msgpack.packb, dict.fromkeys(name for part in _FREQUENT for name in part.model_fields))
 )
-"""Its dictionary has the field names of the messages of each round and heartbeat."""
+"""For compression: the field names of the messages of each round and heartbeat."""
 
 
 def unpack(header: bytes | memoryview) -> Message:
     """Parse and validate a message header, in either form. Raises MessageError for any invalid input."""
-    header = _COMPRESSION.expand(header)
+    header = expand(header, _DICTIONARY)
     if len(header) > HEADER_BYTES_MAX:
         raise MessageError(f"a header of {len(header)} bytes is over the limit of {HEADER_BYTES_MAX}")
     tally = _ValueCounter()

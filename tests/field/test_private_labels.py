@@ -6,7 +6,8 @@ import zmq
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import ConfigError
-from isles.proto.messages import _COMPRESSION
+from isles.proto.header_compression import expand
+from isles.proto.messages import _DICTIONARY
 from support.text_classifiers import save_classifier, write_table
 
 pytestmark = pytest.mark.long
@@ -16,7 +17,7 @@ def test_the_other_labels_of_a_site_are_never_sent(address, join, tmp_path, monk
     model, sent, send = save_classifier(tmp_path / "base"), [], zmq.Socket.send
 
     def record(socket, data, *arguments, **keywords):
-        sent.append(bytes(_COMPRESSION.expand(bytes(data))))
+        sent.append(bytes(expand(bytes(data), _DICTIONARY)))
         return send(socket, data, *arguments, **keywords)
 
     def work(name, data):

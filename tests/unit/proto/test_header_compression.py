@@ -1,10 +1,11 @@
 """Headers are compressed on the wire, unless another release may have to read them."""
 
+import zlib
+
 import pytest
-import zstandard
 
 from isles.proto.errors import MessageError
-from isles.proto.header_compression import EXPANDED_BYTES_MAX
+from isles.proto.header_compression import EXPANDED_BYTES_MAX, MARK
 from isles.proto.messages import (
     AskStatus,
     Done,
@@ -50,15 +51,15 @@ def test_a_header_that_would_grow_or_is_over_the_limit_is_sent_as_it_is():
 @pytest.mark.parametrize(
     ("header", "text"),
     [
-        (zstandard.compress(bytes(EXPANDED_BYTES_MAX + 1)), "at most"),
-        (zstandard.ZstdCompressor(write_content_size=False).compress(pack(Done())), "at most"),
-        (pack_for_wire(HEARTBEAT)[:-1], "zstd"),
-        (pack_for_wire(HEARTBEAT) * 2, "zstd"),
-        (zstandard.FRAME_HEADER, "zstd"),
-        (zstandard.compress(pack_for_wire(HEARTBEAT)), "msgpack"),
+        (MARK + zlib.compress(bytes(EXPANDED_BYTES_MAX + 1), wbits=-12), "at most"),
+        (MARK + b"\xff" * 8, "not a valid deflate"),
+        (pack_for_wire(HEARTBEAT)[:-2], "whole deflate"),
+        (pack_for_wire(HEARTBEAT) * 2, "whole deflate"),
+        (MARK, "whole deflate"),
+        (MARK + zlib.compress(pack_for_wire(HEARTBEAT), wbits=-12), "msgpack"),
     ],
-    ids=["too large", "no size", "cut", "two frames", "no content", "nested"],
+    ids=["too large", "invalid", "cut", "two streams", "no content", "nested"],
 )
-def test_an_invalid_frame_is_refused(header, text):
+def test_an_invalid_stream_is_refused(header, text):
     with pytest.raises(MessageError, match=text):
         unpack(header)
