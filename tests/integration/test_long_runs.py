@@ -8,6 +8,7 @@ import torch
 from isles.ops.planning.capacity.forecast import forecast, planned_round
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.rules.transfers import MESSAGE_BYTES
 from isles.proto.run.features import merge_features
 from isles.proto.run.record import SyncSettings
 
@@ -38,7 +39,8 @@ def test_a_slow_link_is_busy_and_has_the_planned_interval_and_delay():
     from benchmarks.convergence.simulator import RoundTime
 
     simulator = simulate(RoundTime(0, step_seconds=0.25, model_steps=30), 900)
-    links = {"up_gbit": 1.35e-3 / 7.5, "down_gbit": 1.35e-3 / 7.5, "round_trip_seconds": 0}
+    gbit = (1.35e6 + 8 * 16 * MESSAGE_BYTES) / 1e9 / 7.5
+    links = {"up_gbit": gbit, "down_gbit": gbit, "round_trip_seconds": 0}
     job = PlanSettings(parameters=10**6, num_fragments=16, sites=2, step_seconds=0.25, **links)
     planned, last = forecast(job, 0), simulator.rounds[0]
     assert (last.recipe.interval_steps, last.recipe.interval_limit) == (planned.interval_steps, "link") == (38, "link")

@@ -9,6 +9,8 @@ from isles.proto.run.record import SyncSettings
 pytestmark = pytest.mark.long
 
 NUM_FRAGMENTS = 16
+ROUND_TRIP_STEPS = 0.16
+"""80 ms, at steps of 0.5 s."""
 
 
 @pytest.fixture
@@ -32,8 +34,8 @@ def make_run(monkeypatch):
                 spread=0,
                 features=features_of(ISLES),
                 shards_each=1,
-                round_time=RoundTime(0.64, 1, 0.5, model_steps),
-                machines=[Machine(1, 0.64, joins_at=one) for one in joins_at],
+                round_time=RoundTime(ROUND_TRIP_STEPS, 1, 0.5, model_steps),
+                machines=[Machine(1, ROUND_TRIP_STEPS, joins_at=one) for one in joins_at],
                 fleet_class=StackedFleet,
             )
             self.stragglers = set()

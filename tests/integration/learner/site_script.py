@@ -4,6 +4,7 @@ Once it has joined, it reads a line. After `pause` it trains a little and waits 
 the end. It saves its model at each stage.
 """
 
+import json
 import signal
 import sys
 from collections import OrderedDict
@@ -29,6 +30,11 @@ def examples(num_classes, count):
     return inputs, inputs[:, :num_classes].abs().argmax(1)
 
 
+def saved_steps(name):
+    index = Path(name, "checkpoint.json")
+    return json.loads(index.read_text().splitlines()[1])["num_steps"] if index.exists() else 0
+
+
 def main(name, broker, num_classes):
     model, budget = build(num_classes), Budget(tokens=1200 * BATCH_SIZE)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -43,7 +49,7 @@ def main(name, broker, num_classes):
             optimizer.step()
             optimizer.zero_grad()
             learner.step(tokens=BATCH_SIZE)
-            if is_pausing and learner.num_steps >= 50 and Path(name, "checkpoint.json").exists():
+            if is_pausing and learner.num_steps >= 50 and saved_steps(name):
                 Path(f"{name}.paused").touch()
                 signal.pause()
         assert learner.load_final_weights()
