@@ -281,7 +281,7 @@ def measure(attack: str, defence: str, task: Task, arguments: argparse.Namespace
         )
         try:
             losses.append(simulator.run())
-        except (NonFiniteError, RangeError):
+        except NonFiniteError, RangeError:
             losses.append(math.inf)
         clipped += simulator.clipped
         rejected += simulator.rejected

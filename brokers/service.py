@@ -194,7 +194,7 @@ class Broker:
         try:
             with self._store.index.transaction():
                 return self.router.handle(event, self._clock.now(), self._clock.unix())
-        except (StoreFencedError, StoreUnavailableError):
+        except StoreFencedError, StoreUnavailableError:
             raise
         except DamagedEntryError as error:
             self._logger.error("message.refused", code="damaged", text=str(error), about=_subject(event))

@@ -285,7 +285,7 @@ class RunFolder:
         try:
             found = json.loads(self.phase.read_text(encoding="utf-8"))
             return Phase(found["name"], str(found["text"]), float(found["unix"]))
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             return None
 
     def write_phase(self, phase: Phase) -> None:
@@ -296,7 +296,7 @@ class RunFolder:
         """Return the tokens of an epoch if the budget was last given in epochs, otherwise 0."""
         try:
             size = float((self.path / EPOCH_FILE).read_text(encoding="utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0.0
         return size if 0 < size < math.inf else 0.0
 
@@ -310,7 +310,7 @@ class RunFolder:
         """Return the flags of the last start that are not stored as settings, quoted for a shell."""
         try:
             return (self.path / FLAGS_FILE).read_text(encoding="utf-8")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ""
 
     def write_start_flags(self, flags: Sequence[str]) -> None:
@@ -323,7 +323,7 @@ class RunFolder:
         """Read the summary of the last completed start. Return None if it is missing or unreadable."""
         try:
             summary = json.loads(self.summary.read_text(encoding="utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         if not isinstance(summary, dict):
             return None

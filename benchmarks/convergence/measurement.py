@@ -45,7 +45,7 @@ def measure(case: Case, seed: int, size: Size, overrides: Mapping[str, Any]) -> 
     )
     try:
         loss = simulator.run()
-    except (NonFiniteError, RangeError):
+    except NonFiniteError, RangeError:
         loss = math.inf
     return Run(
         key=key,

@@ -196,7 +196,7 @@ def train(trial: Trial, sources: Sources) -> Run:
     simulator = make_simulator(trial, task, **timing, **sizes)
     try:
         loss = simulator.run()
-    except (NonFiniteError, RangeError):
+    except NonFiniteError, RangeError:
         loss = math.inf
     num_values = simulator.manifest.num_values * workload.num_steps
     return Run(

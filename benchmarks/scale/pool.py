@@ -58,7 +58,7 @@ class PooledTransport:
         frames: list[Bytes] = [header] if payload is None else [header, payload]
         try:
             self.sockets[channel].send_multipart(frames, zmq.DONTWAIT, copy=len(frames[-1]) < COPY_BELOW_BYTES)
-        except (zmq.Again, zmq.ZMQError):
+        except zmq.Again, zmq.ZMQError:
             return False
         return True
 

@@ -259,7 +259,7 @@ def simulate(job: Job) -> Result:
     )
     try:
         loss = comparable(simulator.run())
-    except (NonFiniteError, RangeError):
+    except NonFiniteError, RangeError:
         loss = math.inf
     return {"curve": [(simulator.finished_at * job.pace_seconds, loss)], "rounds": simulator.rounds[0].version}
 

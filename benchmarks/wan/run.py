@@ -181,7 +181,7 @@ def services(sites: Sites, scratch: Path) -> Iterator[Callable[[float], None]]:
             yield restart_broker
             if any(child.poll() is not None for child in children):
                 raise SystemExit("the broker or the outer ended early; see its message above")
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             print((scratch / "services.err").read_text()[-4000:], file=sys.stderr)
             raise
         finally:

@@ -178,7 +178,7 @@ class Recorder:
         seconds, self._sampled_at = now - self._sampled_at, now
         try:
             sample = self._measure(seconds, unix)
-        except (DamagedEntryError, ValueError):
+        except DamagedEntryError, ValueError:
             return  # the requests that need the damaged entry report it
         if sample is not None:
             self._write(SAMPLE, add_sample(self._samples, sample, self._record.rollbacks if self._record else ()))

@@ -80,7 +80,7 @@ class Store:
             store = cls(index, blobs, lock, path, number=number)
             store.check()
             return store
-        except (StoreError, UsageError):
+        except StoreError, UsageError:
             lock.release()
             raise
         except OSError as error:

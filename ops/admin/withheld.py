@@ -31,7 +31,7 @@ def read_prompt(run_dir: Path) -> str:
     """Return the system prompt of the run in a folder, also before its end. Raises UsageError if it is not there."""
     try:
         return (run_dir / PROMPT_FILE).read_bytes().decode()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         if prompt := recorded_system_prompt(_stored_settings(run_dir)):
             return prompt
     raise UsageError(

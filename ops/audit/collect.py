@@ -143,7 +143,7 @@ def _replay(reader: StoreHistoryReader | BrokerHistoryReader) -> tuple[list[Repl
         results = replay_run(reader, [head.fragment for head in reader.heads()])
     except ImportError:
         return None, "numpy is not installed here: replay needs it, although the broker does not"
-    except (ConfigError, StoreUnavailableError):
+    except ConfigError, StoreUnavailableError:
         raise  # S3 could not be read, which says nothing about the run
     except UsageError as error:
         return None, str(error)
@@ -292,7 +292,7 @@ def _readable(line: Line, read: Callable[[Line], Sequence[_Entry]]) -> Sequence[
     """Apply `read` to a line, or skip a malformed one. Skipping is safe: missing lines prove nothing."""
     try:
         return read(line)
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return []
 
 

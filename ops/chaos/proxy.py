@@ -149,7 +149,7 @@ class Link:
             self._connections[task] = (writer,)
             try:
                 await self._carry(task, port, reader, writer)
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 pass  # one end is gone; the client reconnects later
             except asyncio.CancelledError:
                 pass  # cancelled by a reset; no caller awaits this task

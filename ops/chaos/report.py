@@ -180,5 +180,5 @@ def digests_in(report: Path) -> list[str]:
     try:
         found = json.loads(report.read_text(encoding="utf-8"))
         return [str(digest) for digest in found["damaged_on_purpose"]]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return []

@@ -177,7 +177,7 @@ def _run(arguments: Sequence[str] | None, hints: object) -> int:
         return _report_error(_click_message(error), error.exit_code)
     except IslesError as error:
         return _report_error(str(error), error.exit_code)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return _report_error("interrupted", EXIT_INTERRUPTED)
     except BrokenPipeError:
         # The reader closed the pipe. Prevent a second error when Python flushes at exit.

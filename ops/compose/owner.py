@@ -44,7 +44,7 @@ class Clone(BaseModel):
         """Raise UsageError if another clone owns the run. A run of 0.6.0 has no owner until it is resumed."""
         try:
             owner = Clone.model_validate_json(owner_file.read_bytes())
-        except (FileNotFoundError, ValidationError):
+        except FileNotFoundError, ValidationError:
             return
         # Two disks may have the same path. On one disk, a reboot or a new clone changes only one of the two numbers.
         if owner.path == self.path and (owner.file_system == self.file_system or owner.inode == self.inode):

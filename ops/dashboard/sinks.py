@@ -69,7 +69,7 @@ class TensorBoardSink:
         self._writer = Writer(str(self._folder))
         try:
             return dict(json.loads((self._folder / CURSOR_FILE).read_bytes()))
-        except (FileNotFoundError, ValueError):  # TensorBoard replaces points whose steps are written again
+        except FileNotFoundError, ValueError:  # TensorBoard replaces points whose steps are written again
             return {}
 
     def describe(self) -> None:

@@ -19,7 +19,7 @@ def read_tcp_buffers(folder: Path = SYSCTL_FOLDER) -> TcpBuffers:
     for name in ("tcp_rmem", "tcp_wmem"):
         try:
             least, initial, most = map(int, (folder / name).read_text().split())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
         buffers[f"net.ipv4.{name}"] = least, initial, most
     return buffers

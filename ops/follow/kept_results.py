@@ -110,7 +110,7 @@ def _replacing(target: Path) -> Iterator[Path]:
     """Yield a folder that replaces the model in `target` in one step. Files that the user has added there stay."""
     try:
         outdated = json.loads((target / FOLDER_DESCRIPTION).read_bytes())["files"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         outdated = []
     try:
         with staged_folder(target, [path.name for path in target.glob("*") if path.name in outdated]) as partial:

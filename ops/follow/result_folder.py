@@ -39,7 +39,7 @@ class RunMark(BaseModel):
     def read(cls, folder: Path) -> RunMark | None:
         try:
             return cls.model_validate_json((folder / RUN_MARK).read_bytes())
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             return None
 
 
@@ -97,7 +97,7 @@ class ResultFolder(RunFolder):
     def read_memory(self) -> Memory:
         try:
             return Memory.model_validate_json((self.path / MEMORY_FILE).read_bytes())
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             return Memory()
 
     def write_memory(self, memory: Memory) -> None:

@@ -109,7 +109,7 @@ class SshRoute:
             return subprocess.check_output(
                 command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=QUERY_SECONDS
             )
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             return None
 
 
@@ -293,7 +293,7 @@ def _parse(line: bytes | bytearray) -> dict[str, Any]:
     """Parse a line of the bootstrap program; anything else is an empty message. Raises the error that it reports."""
     try:
         message = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     if not isinstance(message, dict):
         return {}

@@ -181,7 +181,7 @@ def remember_given(folder: RunFolder, requested: Config) -> None:
 def _last_given(folder: RunFolder) -> dict[str, str] | None:
     try:
         return dict(json.loads((folder.logs / GIVEN_FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

@@ -60,7 +60,7 @@ def check_unchanged(command: Sequence[str], folder: RunFolder) -> None:
     """Raise ConfigError if the finished run in `folder` was trained by another command or other files."""
     try:
         recorded = dict(json.loads((folder.logs / VERSION_FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):  # a run of an earlier release, or a restored backup
+    except OSError, ValueError, TypeError:  # a run of an earlier release, or a restored backup
         return
     directory = Path()
     with suppress(OSError, ValueError, TypeError):

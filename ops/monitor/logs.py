@@ -45,7 +45,7 @@ def parse(data: bytes | str) -> Line | None:
     text = data if isinstance(data, str) else data.decode("utf-8-sig", "replace")
     try:
         line = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         start = text.rfind(LINE_BEGIN)
         return parse(text[start:]) if start > 0 else None
     return line if isinstance(line, dict) and isinstance(line.get("event"), str) else None

@@ -64,7 +64,7 @@ def count_oom_kills() -> int:
     """Return how many processes Linux has killed for lack of memory since it started; 0 on other systems."""
     try:
         return int(Path("/proc/vmstat").read_text(encoding="ascii").partition("oom_kill ")[2].split()[0])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 

@@ -341,7 +341,7 @@ class SyncSettings(BaseModel):
             del values["bounded_influence"]
         return values if info.context is _FIXED_VALUES else values | self._automatic_values()
 
-    def __iter__(self) -> Generator[tuple[str, Any], None, None]:  # noqa: PYI058 - as in BaseModel
+    def __iter__(self) -> Generator[tuple[str, Any]]:
         """Yield the settings as they are saved, so that `dict(settings)` loads again."""
         yield from (self.__dict__ | self._automatic_values()).items()
 

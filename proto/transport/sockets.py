@@ -121,7 +121,7 @@ class Sockets(ABC):
         is_small = len(frames[-1]) < COPY_BELOW_BYTES
         try:
             socket.send_multipart(frames, zmq.DONTWAIT, copy=is_small)
-        except (zmq.Again, zmq.ZMQError):
+        except zmq.Again, zmq.ZMQError:
             return False
         return True
 

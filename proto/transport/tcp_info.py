@@ -69,7 +69,7 @@ def sample(descriptor: int) -> TcpSample | None:
             info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, SENDING.size)
             name = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION_NAME_BYTES)
         in_flight, rtt, window, retransmitted, unsent_bytes, min_rtt, sent = SENDING.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     is_full = unsent_bytes > 0 and in_flight >= FULL_WINDOW_FRACTION * window
     return TcpSample(name.partition(b"\0")[0].decode(), is_full, rtt / 1e6, min_rtt / 1e6, sent, retransmitted)
@@ -89,7 +89,7 @@ def resident_bytes() -> int:
     """Return this process's resident memory in bytes, or 0 if unavailable."""
     try:
         return int(STATM.read_bytes().split()[1]) * PAGE_BYTES
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
 
 

@@ -379,7 +379,7 @@ class ZmqBroker(Sockets):
         """
         try:
             self._listen(Channel.EVENTS, self.address.events_port)
-        except (ConfigError, zmq.ZMQError):
+        except ConfigError, zmq.ZMQError:
             if Channel.EVENTS in self._channels:
                 self._close_channel(Channel.EVENTS)
             if self._reopened_at is not None and time.monotonic() - self._reopened_at > REOPEN_SECONDS:

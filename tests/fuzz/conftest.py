@@ -274,7 +274,7 @@ class Mutator:
             tree = self.mutate_tree(tree)
         try:
             packed: bytes = msgpack.packb(tree)
-        except (TypeError, ValueError):  # a key that msgpack cannot pack
+        except TypeError, ValueError:  # a key that msgpack cannot pack
             packed = pack(message)
         return self.mutate_bytes(packed) if self.rng.random() < 0.4 else packed
 

@@ -262,7 +262,7 @@ def mutate_packed(mutator: Mutator, data: bytes) -> bytes:
     tree = mutator.mutate_tree(msgpack.unpackb(data, use_list=False, strict_map_key=False))
     try:
         packed: bytes = msgpack.packb(tree)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return mutator.mutate_bytes(data)
     return packed
 

@@ -124,7 +124,7 @@ class S3Blobs:
     def _read_cached(self, blob: BlobRef, offset: int, num_bytes: int) -> bytes | None:
         try:
             data = self._cache.read(blob, offset, num_bytes)
-        except (MissingBlobError, PayloadError):
+        except MissingBlobError, PayloadError:
             self._cache.delete(blob.digest)
             return None
         if offset == 0:

@@ -59,7 +59,7 @@ class Connection:
         self.url = url
         try:
             self._connection = _connect(url, is_writing=is_writing)
-        except (psycopg.ProgrammingError, UnicodeError):  # its text may quote the password
+        except psycopg.ProgrammingError, UnicodeError:  # its text may quote the password
             raise ConfigError(
                 f"The URL of the index {url} has an unknown parameter or a bad percent sign. Use `schema` and libpq's "
                 "parameters, and percent-encode the password."

@@ -59,7 +59,7 @@ def mark_open(index: Path, numbered: Numbered) -> int | None:
             (index.parent / f"{PREFIX}{one}").touch()
         DiskFiles().sync_folder(index.parent)
         numbered.put_number(number)
-    except (OSError, sqlite3.OperationalError):
+    except OSError, sqlite3.OperationalError:
         mark_closed(index)
         return None
     return number

@@ -61,7 +61,7 @@ def _own_file(module: object) -> Path | None:
 def _first_line(path: Path) -> int:
     try:
         return min(ordering_lines(path.read_bytes()), default=0)
-    except (OSError, SyntaxError, ValueError, RecursionError):  # the file may have changed since its import
+    except OSError, SyntaxError, ValueError, RecursionError:  # the file may have changed since its import
         return 0
 
 

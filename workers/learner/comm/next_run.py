@@ -185,7 +185,7 @@ class NextRun:
 def _read_note(folder: Path) -> Note:
     try:
         return Note.model_validate_json((folder / NOTE_NAME).read_bytes())
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return Note()
 
 

@@ -99,7 +99,7 @@ def _query_gpu(device: torch.device, field: str) -> str:
     command = ("nvidia-smi", f"--query-gpu=uuid,{field}", "--format=csv,noheader")
     try:
         rows = subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL, timeout=QUERY_SECONDS)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     # Its numbers for the GPUs may differ from CUDA's.
     return rows.partition(f"{torch.cuda.get_device_properties(device).uuid}, ")[2].partition("\n")[0].strip()

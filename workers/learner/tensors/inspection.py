@@ -391,7 +391,7 @@ def has_memory(tensor: torch.Tensor) -> bool:
         return False
     try:
         return tensor.numel() == 0 or tensor.data_ptr() != 0
-    except (RuntimeError, NotImplementedError):
+    except RuntimeError, NotImplementedError:
         return False
 
 

@@ -66,7 +66,7 @@ class Step:
 _Ready = tuple[Step, Encoded | None]
 
 
-def encode_ahead(steps: Iterable[Step], encoder: Encoder) -> Generator[_Ready, None, None]:
+def encode_ahead(steps: Iterable[Step], encoder: Encoder) -> Generator[_Ready]:
     """Yield each step with its tokens. An error of `steps` is raised after the steps before it."""
     if not encoder.can_batch:
         yield from ((step, None) for step in steps)

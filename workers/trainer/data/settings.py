@@ -53,7 +53,7 @@ def _encodings(value: str) -> dict[str, str]:
         pattern, _, name = (part.strip() for part in line.rpartition("="))
         try:
             "a".encode(name)
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             raise ValueError(f"{name!r} is not a text encoding. Pass one such as cp1252, gbk or utf-16") from None
         if pattern and not PurePath(pattern).parts:
             raise ValueError(f"{pattern!r} is not a file name. Pass a name or a pattern such as '*.csv={name}'")

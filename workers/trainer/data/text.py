@@ -270,7 +270,7 @@ class TextBuilder:
 
     # ---------------------------------------------------------------------------------------------------- reading ahead
 
-    def _plan_files(self, files: list[Path], progress: ReadProgress, start: Position) -> Generator[Step, None, None]:
+    def _plan_files(self, files: list[Path], progress: ReadProgress, start: Position) -> Generator[Step]:
         """Yield the steps after `start`. Earlier records of its file are read again, but not tokenised."""
         progress.skip(files[: start.files])
         marked = self._marked.of_split(is_training=self._is_training_split and not self._collects_keys)

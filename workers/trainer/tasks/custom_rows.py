@@ -106,7 +106,7 @@ def _keys(examples: Any, rows: Iterable[int], num_bytes: int) -> list[str]:
             example = examples[row]
             try:
                 content = msgpack.packb(example, default=_plain)
-            except (TypeError, ValueError, OverflowError, RuntimeError):
+            except TypeError, ValueError, OverflowError, RuntimeError:
                 break
             keys.append(digest_of(content)[:KEY_CHARS])
             if (num_bytes := num_bytes - len(content)) <= 0:

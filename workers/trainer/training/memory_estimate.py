@@ -162,7 +162,7 @@ class MemoryEstimator:
         while self._shortcuts:
             try:
                 return self._run(size, checkpointing, has_gradients, self._blocks if self._shortcuts[0] else [])
-            except (DataDependentOutputException, DynamicOutputShapeException, TooManyOperationsError):
+            except DataDependentOutputException, DynamicOutputShapeException, TooManyOperationsError:
                 self._shortcuts.clear()
             except Exception:  # noqa: BLE001 - a model fails in its own way on fake tensors or a skipped block
                 del self._shortcuts[0]

@@ -35,7 +35,7 @@ def resume_order(folder: Path | None, new: Order, public_seed: int) -> int:
         last = Order.model_validate_json((folder / ORDER_NAME).read_bytes())
     except FileNotFoundError:
         last = Order(seed=public_seed, first_step=0, step_examples=new.step_examples)
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         last = new
     # A worker that keeps dying before its next checkpoint must not repeat the rows after the last one either.
     if new.first_step > last.first_step and new.step_examples == last.step_examples:

@@ -70,7 +70,7 @@ def read_best(folder: Path) -> BestModel | None:
     """Describe the best model in `folder`, or return None if it holds none."""
     try:
         return BestModel.model_validate_json((folder / BEST_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

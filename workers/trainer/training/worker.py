@@ -209,7 +209,7 @@ class _Worker:
             outcome = self._train(None)
         except FencedError:
             raise
-        except (RefusedError, ManifestMismatchError):
+        except RefusedError, ManifestMismatchError:
             outcome = "another run"
         # Another worker started the run after the record was read, so its settings apply.
         return self._train(self._read_record()) if outcome == "another run" else outcome

@@ -37,7 +37,7 @@ def workbook_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes)
             if not batch:
                 return
             yield from batch
-    except (UsageError, ImportError):
+    except UsageError, ImportError:
         raise
     except Exception as error:  # the errors of zipfile, the XML parser and openpyxl have no common base class
         raise UsageError(

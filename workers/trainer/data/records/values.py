@@ -108,7 +108,7 @@ def parsed(value: Any) -> Any:
     """Decode a nested value that a table stores as a JSON string."""
     try:
         return json.loads(value) if isinstance(value, str) else value
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return value
 
 
@@ -123,7 +123,7 @@ def parsed_cell(value: Any) -> Any:
         source = _NUMPY_NOTATION.sub(_without_numpy_notation, value.strip())
         with warnings.catch_warnings(action="ignore"):
             return json.loads(json.dumps(ast.literal_eval(source)))  # rejects sets, and the "..." of a shortened array
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
         return value
 
 

@@ -87,7 +87,7 @@ def _read(folder: Path) -> dict[str, Any] | None:
     try:
         entry = json.loads((folder / "entry.json").read_bytes())
         return dict(entry["metadata"]) if entry["sizes"] == _sizes(folder) else None
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
 
 

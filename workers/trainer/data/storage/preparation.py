@@ -75,7 +75,7 @@ def _read_checkpoint(folder: Path) -> dict[str, Any] | None:
         is_whole = all(holds_examples(folder / name, *sizes) for name, sizes in saved["written"].items())
         if saved["format"] == CHECKPOINT_FORMAT and is_whole:
             return saved
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         pass
     (folder / CHECKPOINT_NAME).unlink(missing_ok=True)
     return None

@@ -451,7 +451,7 @@ class StreamedSource:
 
     def _records(
         self, index: int, notes: Notes, skip: Skip, skip_rest: SkipRest, request_bytes: int, *, is_quiet: bool = False
-    ) -> Generator[tuple[str, Any], None, None]:
+    ) -> Generator[tuple[str, Any]]:
         """Yield a part's records. A damaged file ends early, since the run pins it and it cannot be repaired.
 
         With `is_quiet`, the rows of other splits are not added to `notes`.

@@ -155,7 +155,7 @@ class BucketStore(Store):
         with self._errors(self.place(file)):
             try:
                 reply = self._client.get(self._root + file.name, options=options)
-            except (PreconditionError, FileNotFoundError):
+            except PreconditionError, FileNotFoundError:
                 raise changed(self.place(file)) from None
             found = self._file(reply.meta)  # not every server honours the condition
             if found.size != file.size or (file.version and found.version not in ("", file.version)):
