@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -65,8 +65,6 @@ from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.runtime.digests import begin_digest, digest_of
 from isles.proto.transport.dial import dial
-
-Answer = TypeVar("Answer", bound=Message)
 
 MIB: Final = 1 << 20
 RATIO_MIN: Final = 0.5
@@ -132,7 +130,9 @@ class Client:
     def close(self) -> None:
         self._connection.close()
 
-    def _ask(self, message: Message, kind: type[Answer], payload: bytes | bytearray | None = None) -> Answer:
+    def _ask[Answer: Message](
+        self, message: Message, kind: type[Answer], payload: bytes | bytearray | None = None
+    ) -> Answer:
         view = None if payload is None else memoryview(payload)
         reply = self._connection.ask_and_wait(message, ASK_SECONDS, address=self._address, payload=view)
         if not isinstance(reply, kind):

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from statistics import median_high
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from isles.outer.drivers.context import Capacity, SharedResources, StateStore, Unavailable
 from isles.outer.drivers.fragment import FragmentDriver
@@ -41,7 +41,6 @@ from isles.proto.runtime.cores import available_cores
 if TYPE_CHECKING:
     from isles.outer.merge.vector_pool import VectorPool
 
-_Result = TypeVar("_Result")
 
 TOKEN_BYTES: Final = 16
 """Random bytes in an incarnation or commit ID, enough to rule out collisions."""
@@ -398,16 +397,16 @@ class Outer:
             self._fetch_queue.append((blob, bytes_max))
             self._start_fetches()
 
-    def work(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+    def work[Result](self, call: Callable[[], Result], then: Callable[[Result], None]) -> None:
         self._submit(self._worker, call, then)
 
-    def work_in_background(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+    def work_in_background[Result](self, call: Callable[[], Result], then: Callable[[Result], None]) -> None:
         self._submit(self._background, call, then)
 
-    def work_concurrently(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+    def work_concurrently[Result](self, call: Callable[[], Result], then: Callable[[Result], None]) -> None:
         self._submit(self._screeners, call, then)
 
-    def _submit(self, executor: Executor, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+    def _submit[Result](self, executor: Executor, call: Callable[[], Result], then: Callable[[Result], None]) -> None:
         self._num_computing += 1
         future = executor.submit(call)
         future.add_done_callback(lambda done: self._return(done, then))

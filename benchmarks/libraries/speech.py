@@ -98,5 +98,5 @@ def score(saved: Path | str, folder: Path) -> float:
         features = processor.feature_extractor(clips, sampling_rate=SAMPLE_RATE, return_tensors="pt").input_features
         tokens = model.generate(features, language="en", task="transcribe", max_new_tokens=20)
         heard = processor.batch_decode(tokens, skip_special_tokens=True)
-        num_errors += sum(map(edit_distance, map(words, texts), map(words, heard)))
+        num_errors += sum(map(edit_distance, map(words, texts), map(words, heard), strict=True))
     return num_errors / sum(len(words(text)) for _, text in rows)

@@ -6,12 +6,9 @@ The marks are derived from the run record and never stored, so undoing a rollbac
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from isles.proto.messages import ReportInfo, Sample
 from isles.proto.run.record import RunRecord
-
-_Result = TypeVar("_Result", ReportInfo, Sample)
 
 
 def is_undone(result: ReportInfo | Sample, record: RunRecord | None) -> bool:
@@ -21,6 +18,6 @@ def is_undone(result: ReportInfo | Sample, record: RunRecord | None) -> bool:
     return record.is_undone(result.rounds if isinstance(result, Sample) else record.round_of(result.versions))
 
 
-def marked(results: Iterable[_Result], record: RunRecord | None) -> tuple[_Result, ...]:
+def marked[Result: (ReportInfo, Sample)](results: Iterable[Result], record: RunRecord | None) -> tuple[Result, ...]:
     """Return the results with `is_undone` set."""
     return tuple(result.changed(is_undone=True) if is_undone(result, record) else result for result in results)

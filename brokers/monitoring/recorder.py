@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from statistics import fmean
-from typing import Final, TypeVar
+from typing import Final
 
 import msgpack
 
@@ -42,8 +42,6 @@ from isles.proto.messages import (
     Timing,
 )
 from isles.proto.run.record import RunRecord
-
-_Item = TypeVar("_Item", Sample, TimelineEntry)
 
 # Kinds of rows in the index.
 SAMPLE: Final = "sample"
@@ -288,6 +286,6 @@ class Recorder:
             self._index.delete_telemetry(removed)
 
 
-def _page(items: list[_Item], after: int) -> tuple[_Item, ...]:
+def _page[Item: (Sample, TimelineEntry)](items: list[Item], after: int) -> tuple[Item, ...]:
     first = bisect_right(items, after, key=lambda one: one.seq)
     return tuple(items[first : first + TELEMETRY_PAGE])

@@ -6,7 +6,7 @@ A line only ever becomes a value in a `remote.*` event, because the recorder and
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from isles.brokers.base.events import Log
 from isles.brokers.base.replies import log
@@ -16,8 +16,6 @@ from isles.brokers.monitoring.refusals import Client, Refusals
 from isles.proto.errors import printable
 from isles.proto.messages import PROCESSES_MAX, LogBatch
 from isles.proto.runtime.advice import filtered
-
-_Value = TypeVar("_Value")
 
 BURST_LINES: Final = 100
 LINES_PER_SECOND: Final = 1.0
@@ -88,7 +86,7 @@ class RemoteLogs:
         return logs
 
 
-def _put(table: dict[str, _Value], name: str, value: _Value) -> _Value:
+def _put[Value](table: dict[str, Value], name: str, value: Value) -> Value:
     """Store a value. Clients choose the names, so a full table forgets the one that was stored longest ago."""
     table.pop(name, None)
     table[name] = value

@@ -10,7 +10,7 @@ import queue
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from isles.brokers.base.events import (
     AbandonUpload,
@@ -37,9 +37,6 @@ class _BlobInstruction(Protocol):
     @property
     def blob(self) -> BlobRef: ...
 
-
-_Instruction = TypeVar("_Instruction", bound=_BlobInstruction)
-_Done = TypeVar("_Done")
 
 STOP_SECONDS: Final = 10.0
 """Shutdown timeout for a disk thread. Unfinished writes were never acknowledged."""
@@ -99,20 +96,20 @@ class Disk(Protocol):
         """Stop the executor. Idempotent."""
 
 
-class IoThreadPool(Generic[_Instruction, _Done]):
+class IoThreadPool[Instruction: _BlobInstruction, Done]:
     """Threads with one queue each. `wake` is called when a result is ready."""
 
     def __init__(
-        self, perform: Callable[[_Instruction], _Done | None], num_threads: int, wake: Callable[[], None]
+        self, perform: Callable[[Instruction], Done | None], num_threads: int, wake: Callable[[], None]
     ) -> None:
         """Create the threads without starting them. `perform` runs one instruction and may raise StoreError."""
         self._perform = perform
         self._wake = wake
         # These queues are bounded by transfer credit.
-        self._instructions: list[queue.SimpleQueue[_Instruction | None]] = [
+        self._instructions: list[queue.SimpleQueue[Instruction | None]] = [
             queue.SimpleQueue() for _ in range(num_threads)
         ]
-        self._completed: queue.SimpleQueue[_Done | StoreError] = queue.SimpleQueue()
+        self._completed: queue.SimpleQueue[Done | StoreError] = queue.SimpleQueue()
         self._threads = [
             threading.Thread(target=self._work, args=(instructions,), name=f"disk-{number}", daemon=True)
             for number, instructions in enumerate(self._instructions)
@@ -122,13 +119,13 @@ class IoThreadPool(Generic[_Instruction, _Done]):
         for thread in self._threads:
             thread.start()
 
-    def submit(self, instruction: _Instruction) -> None:
+    def submit(self, instruction: Instruction) -> None:
         """Queue an instruction without blocking."""
         self._instructions[int(instruction.blob.digest[:8], 16) % len(self._instructions)].put(instruction)
 
-    def completed(self) -> list[_Done]:
+    def completed(self) -> list[Done]:
         """Return the results since the last call. Raises StoreError if the disk failed."""
-        events: list[_Done] = []
+        events: list[Done] = []
         while True:
             try:
                 found = self._completed.get_nowait()
@@ -138,10 +135,10 @@ class IoThreadPool(Generic[_Instruction, _Done]):
                 raise found
             events.append(found)
 
-    def _work(self, instructions: queue.SimpleQueue[_Instruction | None]) -> None:
+    def _work(self, instructions: queue.SimpleQueue[Instruction | None]) -> None:
         while (instruction := instructions.get()) is not None:
             try:
-                event: _Done | StoreError | None = self._perform(instruction)
+                event: Done | StoreError | None = self._perform(instruction)
             except StoreError as error:
                 event = error
             except Exception as error:  # noqa: BLE001 - passed to the main thread; uploads would hang if this one died

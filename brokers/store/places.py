@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from isles.brokers.store.blobs import FolderBlobs, MemoryBlobs
 from isles.brokers.store.errors import SnapshotLostError, incomplete_copy
@@ -18,8 +18,7 @@ from isles.proto.errors import UsageError
 QUERIES_MAX: Final = 5
 """Attempts of a query. Each needs another start of a broker to fail, since a running one keeps snapshots intact."""
 
-_Result = TypeVar("_Result")
-Place: TypeAlias = Path | IndexUrl
+type Place = Path | IndexUrl
 """A run folder, a store folder or the index of a shared store."""
 
 
@@ -67,7 +66,7 @@ def read_store(place: Place) -> Iterator[Store]:
         yield store
 
 
-def query_index(place: Place, query: Callable[[Index], _Result]) -> _Result:
+def query_index[Result](place: Place, query: Callable[[Index], Result]) -> Result:
     """Run a query on a snapshot of the index, and again on a new one if a broker starts meanwhile."""
     for _ in range(QUERIES_MAX - 1):
         with suppress(SnapshotLostError), read_store(place) as store:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from isles.brokers.store.errors import StoreUnavailableError
 from isles.brokers.store.places import Place, is_leased
@@ -30,8 +30,6 @@ from isles.proto.errors import ConfigError, IslesError, StoreError, UsageError
 from isles.proto.messages import Head, Row
 from isles.proto.observability.rotation import has_lost_start
 from isles.proto.run.ids import ContributionId
-
-_Entry = TypeVar("_Entry")
 
 NO_LOGS: Final = "there is no run folder with logs: pass one, or pass a log with --log"
 NO_UP: Final = "its processes were not started by `isles up`, which counts them"
@@ -288,7 +286,7 @@ def _commit(line: Line) -> list[tuple[int, int, int]]:
     return [(int(line["fragment"]), int(line["version"]), int(line["epoch"]))]
 
 
-def _readable(line: Line, read: Callable[[Line], Sequence[_Entry]]) -> Sequence[_Entry]:
+def _readable[Entry](line: Line, read: Callable[[Line], Sequence[Entry]]) -> Sequence[Entry]:
     """Apply `read` to a line, or skip a malformed one. Skipping is safe: missing lines prove nothing."""
     try:
         return read(line)

@@ -8,7 +8,7 @@ after the first round), or from the start of `isles chaos`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, Final, Literal, Protocol, Self, TypeVar
+from typing import Annotated, Any, Final, Literal, Protocol, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
@@ -68,7 +68,6 @@ DELAY_SECONDS: Final = 0.2
 BYTES_PER_SECOND: Final = 64 << 10
 """Default rate limit: a poor link of 64 KiB/s."""
 
-_T = TypeVar("_T")
 _Seconds = Annotated[float, Field(ge=0, le=SECONDS_MAX, allow_inf_nan=False)]
 _NAME = Annotated[str, Field(max_length=NAME_LENGTH_MAX)]
 
@@ -76,7 +75,7 @@ _NAME = Annotated[str, Field(max_length=NAME_LENGTH_MAX)]
 class RandomSource(Protocol):
     """Source of randomness, such as a seeded `random.Random`."""
 
-    def choice(self, options: Sequence[_T], /) -> _T: ...
+    def choice[T](self, options: Sequence[T], /) -> T: ...
     def uniform(self, low: float, high: float, /) -> float: ...
 
 

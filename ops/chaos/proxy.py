@@ -16,7 +16,7 @@ import struct
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from isles.ops.chaos.scheduler import CLEAR, LinkShape
 from isles.proto.errors import UsageError
@@ -37,8 +37,6 @@ ABORT: Final = struct.pack("ii", 1, 0)
 
 Direction = Literal["up", "down"]
 """`up` is towards the broker, `down` is away from it."""
-
-_T = TypeVar("_T")
 
 
 class _Pipe:
@@ -263,7 +261,7 @@ class Network:
         self._links = {name: Link(self._host, upstream) for name, upstream in self._upstreams.items()}
         return {name: await link.listen() for name, link in self._links.items()}
 
-    async def _apply(self, name: str, command: Callable[[Link], _T]) -> _T:
+    async def _apply[T](self, name: str, command: Callable[[Link], T]) -> T:
         link = self._links.get(name)
         if link is None:
             raise UsageError(f"{name} does not connect through a fault proxy")

@@ -126,7 +126,7 @@ class _Tally:
         self.num_faults += report.num_faults
         self.num_deliveries += report.num_deliveries
         amounts = report.num_versions, report.num_faults, report.num_deliveries
-        self.least = tuple(map(min, self.least or amounts, amounts))
+        self.least = tuple(map(min, self.least or amounts, amounts, strict=True))
         if report.fault:
             self.failures.append(report)
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import cached_property
 from importlib.metadata import distribution
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -23,8 +23,6 @@ from isles.ops.dashboard.access import require_token
 from isles.ops.dashboard.documents import events_document, history_document, state_document
 from isles.ops.dashboard.viewers import Viewers
 from isles.ops.monitor.view import RunView
-
-T = TypeVar("T")
 
 STATIC: Final = Path(__file__).with_name("static")
 CONTENT_TYPES: Final = {".css": "text/css", ".html": "text/html", ".js": "text/javascript", ".svg": "image/svg+xml"}
@@ -93,7 +91,7 @@ def make_app(latest: Callable[[], RunView], viewers: Viewers, token: str, *, is_
     return app
 
 
-def _route(read: Callable[[], T], encode: Callable[[T], bytes], content_type: str) -> Handler:
+def _route[T](read: Callable[[], T], encode: Callable[[T], bytes], content_type: str) -> Handler:
     """Build a handler that encodes again only when `read` returns another object."""
     cached: tuple[T, Body] | None = None
 
@@ -107,7 +105,7 @@ def _route(read: Callable[[], T], encode: Callable[[T], bytes], content_type: st
     return handle
 
 
-def _json_route(read: Callable[[], T], convert: Callable[[T], object]) -> Handler:
+def _json_route[T](read: Callable[[], T], convert: Callable[[T], object]) -> Handler:
     return _route(read, lambda value: json.dumps(convert(value), separators=(",", ":")).encode(), "application/json")
 
 

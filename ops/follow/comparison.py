@@ -90,7 +90,7 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
 
 def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return ("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows)
 
 
 def _losses(results: Mapping[str, Result]) -> Iterator[str]:

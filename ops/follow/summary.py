@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from pydantic import BaseModel, ConfigDict
 
@@ -179,15 +179,12 @@ class Summary(BaseModel):
         return bool(self.losses) and round(self.losses[-1].tokens) >= self.tokens_merged
 
 
-_T = TypeVar("_T")
-
-
 def is_of_script(key: str) -> bool:
     """Return whether a key of `Summary.settings` describes a script's command line, optimizers or files."""
     return key.partition(".")[0] in ("command", "optimizer", "config", "file")
 
 
-def chosen_evenly(values: Sequence[_T], num_max: int) -> list[_T]:
+def chosen_evenly[T](values: Sequence[T], num_max: int) -> list[T]:
     """Select at most `num_max` evenly spaced values, including the first and the last."""
     if len(values) <= num_max:
         return list(values)

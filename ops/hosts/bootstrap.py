@@ -31,7 +31,7 @@ import tempfile
 import time
 import zipfile
 from pathlib import Path
-from typing import Any, Iterator, Sequence  # noqa: UP035
+from typing import Any, Iterator, Sequence
 from urllib.parse import unquote, urlsplit
 
 GREETING = "isles bootstrap 1"

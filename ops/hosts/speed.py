@@ -26,7 +26,7 @@ def measure_links(connections: Sequence[SshConnection]) -> list[Link]:
         round_trips = list(pool.map(_round_trip_seconds, connections))
         up = list(pool.map(partial(_gbit, is_up=True), connections, round_trips))
         down = list(pool.map(partial(_gbit, is_up=False), connections, round_trips))
-    return list(map(Link, up, down, round_trips))
+    return list(map(Link, up, down, round_trips, strict=True))
 
 
 def _round_trip_seconds(connection: SshConnection) -> float:

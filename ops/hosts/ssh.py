@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 from pydantic import BaseModel, ValidationError
@@ -72,8 +72,6 @@ LINE_BYTES_MAX: Final = 1 << 20
 """Limit of one reply, and of what the shell's start-up files print."""
 ERROR_BYTES_KEPT: Final = 8192
 READ_BYTES: Final = 1 << 16
-
-_Reply = TypeVar("_Reply", bound=BaseModel)
 
 
 @dataclass(frozen=True)
@@ -182,9 +180,9 @@ class SshConnection:
         """Ask the bootstrap program to perform an action."""
         self.write(_line({"action": action, **arguments}))
 
-    def reply(
-        self, model: type[_Reply], on_progress: Callable[[str], None] | None = None, bytes_max: int = LINE_BYTES_MAX
-    ) -> _Reply:
+    def reply[Reply: BaseModel](
+        self, model: type[Reply], on_progress: Callable[[str], None] | None = None, bytes_max: int = LINE_BYTES_MAX
+    ) -> Reply:
         """Wait for the result of a request, passing on progress reports. Raises SetupError if the request failed."""
         while True:
             message = _parse(self._read_line(time.monotonic() + SILENCE_SECONDS, bytes_max))

@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, cast
 
 from isles.brokers.core import retention
 from isles.brokers.core.ledger import REJECTED_COUNTER, run_record
@@ -51,9 +51,6 @@ PAGE_BYTES_MAX: Final = 4 << 20
 UNREADABLE: Final = (sqlite3.Error, DamagedEntryError, ValueError)
 """Exceptions raised when reading a damaged index entry."""
 NO_RUN: Final = "has no run yet. Start a worker to create one."
-
-_Reply = TypeVar("_Reply", bound=Message)
-_Result = TypeVar("_Result")
 
 
 class HistoryReader(Protocol):
@@ -176,14 +173,14 @@ class StoreHistoryReader:
         self._opened.close()
         self._store = self._opened.enter_context(read_store(self._source))
 
-    def _query(self, query: Callable[[Index], _Result]) -> _Result:
+    def _query[Result](self, query: Callable[[Index], Result]) -> Result:
         for _ in range(QUERIES_MAX - 1):
             with suppress(SnapshotLostError):
                 return query(self._store.index)
             self._renew()
         return query(self._store.index)
 
-    def _entry(self, what: str, read: Callable[[Index], _Result]) -> _Result:
+    def _entry[Result](self, what: str, read: Callable[[Index], Result]) -> Result:
         try:
             return self._query(read)
         except UNREADABLE as error:
@@ -233,7 +230,7 @@ class BrokerHistoryReader:
     def close(self) -> None:
         self._connection.close()
 
-    def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
+    def _ask[Reply: Message](self, message: Message, kind: type[Reply]) -> Reply:
         reply = self._connection.ask_and_wait(message, self._timeout_seconds, address=self.place)
         if isinstance(reply, kind):
             return reply

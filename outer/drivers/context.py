@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from isles.outer.drivers.concurrency import ConcurrencyLimiter
 from isles.outer.merge.interface import Part, State
@@ -12,8 +12,6 @@ from isles.outer.rounds.load import OuterLoad
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.proto.messages import BlobRef, Message
 from isles.proto.rules.sizing import STATE_BYTES_PER_VALUE
-
-_Result = TypeVar("_Result")
 
 LOST_CODES: Final = frozenset({"not-found", "damaged", "too-large"})
 """Error codes of permanent fetch failures: the broker will never have the blob, or its size is invalid."""
@@ -70,13 +68,13 @@ class OuterContext(Protocol):
     def fetch(self, blob: BlobRef, then: Callable[[Payload | Unavailable], None], *, bytes_max: int) -> None:
         """Download a blob of at most `bytes_max` bytes and pass it, or the failure, to `then`."""
 
-    def work(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+    def work[Result](self, call: Callable[[], Result], then: Callable[[Result], None]) -> None:
         """Run `call` on a thread for merges and recoveries. Calls may overlap and finish in any order."""
 
-    def work_in_background(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+    def work_in_background[Result](self, call: Callable[[], Result], then: Callable[[Result], None]) -> None:
         """Run `call` on a background thread, so that it does not delay rounds."""
 
-    def work_concurrently(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+    def work_concurrently[Result](self, call: Callable[[], Result], then: Callable[[Result], None]) -> None:
         """Run `call` on a pool with one thread per core. Calls may finish in any order."""
 
 

@@ -7,7 +7,7 @@ import sys
 from array import array
 from collections.abc import Mapping
 from operator import add, mul, sub
-from typing import Final, TypeVar
+from typing import Final
 
 SKETCH_VALUES: Final = 509
 """Sketch length L (2 KB). Random cosines are about 0.04, while learners on the same task reach several tenths."""
@@ -18,10 +18,8 @@ PEERS_MIN: Final = 4
 NOISE_DEVIATIONS: Final = 4.0
 """Cosines within this many standard deviations of random noise are ignored. Small fragments are noisy."""
 
-_Key = TypeVar("_Key")
 
-
-def find_opposed(sketches: Mapping[_Key, bytes], limit: float) -> dict[_Key, float]:
+def find_opposed[Key](sketches: Mapping[Key, bytes], limit: float) -> dict[Key, float]:
     """Return the cosine of each delta to the sum of the other unit-norm deltas, where it is below -`limit`.
 
     Empty sketches are skipped. Nothing is compared if fewer than PEERS_MIN remain, or if `limit` is 1.
@@ -35,13 +33,13 @@ def find_opposed(sketches: Mapping[_Key, bytes], limit: float) -> dict[_Key, flo
     limit = max(limit, NOISE_DEVIATIONS / math.sqrt(num_values))
     total = [0.0] * num_values
     for vector in vectors.values():
-        total = list(map(add, total, vector))
+        total = list(map(add, total, vector, strict=False))
     found = {}
     for key, vector in vectors.items():
-        rest = list(map(sub, total, vector))
-        length = math.sqrt(sum(map(mul, rest, rest)))
-        if sum(map(mul, rest, vector)) < -limit * length:
-            found[key] = sum(map(mul, rest, vector)) / length
+        rest = list(map(sub, total, vector, strict=False))
+        length = math.sqrt(sum(map(mul, rest, rest, strict=True)))
+        if sum(map(mul, rest, vector, strict=False)) < -limit * length:
+            found[key] = sum(map(mul, rest, vector, strict=False)) / length
     return found
 
 

@@ -9,7 +9,7 @@ import os
 import stat
 import tomllib
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from isles.proto.auth.keys import AllowList, BrokerKey, ClientKey, Invite, KeyPair, Part, validated
 from isles.proto.auth.secret_files import SECRET_MODE as SECRET_MODE  # noqa: PLC0414
@@ -37,8 +37,6 @@ _INVITE: Final = "invite"
 _NEW_INVITE: Final = "Copy the file again, or create one with `isles invite`."
 _NEW_FOLDER: Final = "Restore the file from a backup, or recreate all keys in an empty folder."
 """Remedy for a file that every key command needs, and that no command can therefore regenerate."""
-
-_Model = TypeVar("_Model", bound=Part)
 
 
 def client_file(folder: Path, name: str) -> Path:
@@ -117,7 +115,9 @@ class KeyWatch:
         return found.st_mtime_ns, found.st_size, found.st_ino, found.st_mode, found.st_uid, found.st_gid
 
 
-def _read(path: Path, model: type[_Model], bytes_max: int, what: str, remedy: str, *, is_secret: bool) -> _Model:
+def _read[Model: Part](
+    path: Path, model: type[Model], bytes_max: int, what: str, remedy: str, *, is_secret: bool
+) -> Model:
     target = locate_secret(path) if is_secret else path
     if target != path and not os.path.exists(target):
         raise ConfigError(

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cached_property
-from typing import Annotated, Any, Final, Literal, Self, TypeVar
+from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PrivateAttr, ValidationError, model_validator
 
@@ -215,14 +215,11 @@ class AllowList(Part):
         return iter(self.keys)
 
 
-_Model = TypeVar("_Model", bound=Part)
-
-
 _ERROR_TEXTS: Final = {"missing": "is missing", "extra_forbidden": "is not a known field"}
 """Replacements for unhelpful Pydantic messages, by error type."""
 
 
-def validated(model: type[_Model], values: Any, where: str) -> _Model:
+def validated[Model: Part](model: type[Model], values: Any, where: str) -> Model:
     """Validate key file contents. Raises ConfigError, prefixed with `where` and omitting the values."""
     try:
         return model.model_validate(values)

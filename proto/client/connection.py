@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.link_warnings import LinkWarnings
@@ -26,8 +26,6 @@ from isles.proto.errors import MessageError, PayloadError, UnreachableError, ref
 from isles.proto.messages import AskStatus, BlobRef, Hello, Hint, Message, pack, unpack
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
-
-_Event = TypeVar("_Event", Welcomed, Answered)
 
 ClientEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Announced | Refused
 
@@ -195,14 +193,14 @@ class Connection:
             f"{timeout_seconds:g} s without progress. {self.client.traffic.advice}"
         )
 
-    def _wait(
+    def _wait[Event: (Welcomed, Answered)](
         self,
-        kind: type[_Event],
+        kind: type[Event],
         ask: Message | None,
         timeout: float,
         address: str,
         should_stop: Callable[[], bool] = lambda: False,
-    ) -> _Event:
+    ) -> Event:
         timer = StallTimer(timeout, self._clock.now, self.client.traffic.moved)
         while (left := timer.left()) > 0:
             for event in self.poll(left):

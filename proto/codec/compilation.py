@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import numba
 from llvmlite import ir
@@ -24,26 +24,25 @@ from numba.extending import intrinsic
 if cast("Any", numba.config).DISABLE_JIT:
     raise ImportError("NUMBA_DISABLE_JIT is set")
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _jit: Final = partial(cast("Any", numba.njit), nogil=True, error_model="numpy", no_cfunc_wrapper=True)
 
 
-def kernel(*arguments: object) -> Callable[[_Function], _Function]:
+def kernel[Function: Callable[..., Any]](*arguments: object) -> Callable[[Function], Function]:
     """Compile a function now, for these argument types only."""
 
-    def build(function: _Function) -> _Function:
+    def build(function: Function) -> Function:
         try:
-            return cast("_Function", _jit([arguments], cache=True)(function))
+            return cast("Function", _jit([arguments], cache=True)(function))
         except Exception:  # noqa: BLE001 # no cache folder is writable, the disk is full or the cache is damaged
-            return cast("_Function", _jit([arguments])(function))
+            return cast("Function", _jit([arguments])(function))
 
     return build
 
 
-def inner(function: _Function) -> _Function:
+def inner[Function: Callable[..., Any]](function: Function) -> Function:
     """Compile a function as part of the kernels that call it."""
-    return cast("_Function", _jit(no_cpython_wrapper=True, forceinline=True)(function))
+    return cast("Function", _jit(no_cpython_wrapper=True, forceinline=True)(function))
 
 
 def _define_prefetch(_typing: Any, _address: Any) -> Any:

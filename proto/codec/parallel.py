@@ -11,15 +11,13 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
 from isles.proto.codec.chunks import Vector, spans
 from isles.proto.runtime.cores import available_cores
 from isles.proto.runtime.digests import begin_digest
-
-_Result = TypeVar("_Result")
 
 TASK_VALUES: Final = 15 << 16
 """Values per task: the least common multiple of a step codec's block and a chunk of `sums.sum_of_squares`."""
@@ -29,10 +27,10 @@ _helpers: Final[set[threading.Thread]] = set()
 os.register_at_fork(after_in_child=_helpers.clear)
 
 
-def run_all(tasks: Iterable[Callable[[], _Result]]) -> list[_Result]:
+def run_all[Result](tasks: Iterable[Callable[[], Result]]) -> list[Result]:
     """Run `tasks` concurrently and return their results in order, or raise the error of the first that fails."""
     waiting = deque(enumerate(tasks))
-    results: dict[int, _Result] = {}
+    results: dict[int, Result] = {}
     errors: dict[int, Exception] = {}
 
     def run_next() -> None:
@@ -82,7 +80,7 @@ def _start_helpers(assist: Callable[[], None], count: int) -> Iterator[threading
         yield thread
 
 
-def run_spans(task: Callable[[int, int], _Result], size: int) -> list[_Result]:
+def run_spans[Result](task: Callable[[int, int], Result], size: int) -> list[Result]:
     """Call `task(first, last)` concurrently for consecutive ranges that cover `size` values."""
     return run_all(partial(task, first, last) for first, last in spans(size, TASK_VALUES))
 

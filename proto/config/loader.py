@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pydantic import BaseModel, ValidationError
 
@@ -67,7 +67,6 @@ HUGE: Final = 2**53
 COUNT_SUFFIXES: Final = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
 _COUNT: Final = re.compile(r"([+-]?[0-9]{1,30}(?:\.[0-9]{1,30})?(?:e[+-]?[0-9]{1,2})?) *([kmbgt]?)")
-_Section = TypeVar("_Section", bound=BaseModel)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +91,7 @@ class Config:
     automatic: frozenset[str] = frozenset()
     """Dotted keys that were given as `auto`. They count as unset, whatever a lower layer says."""
 
-    def section(self, name: str, model: type[_Section]) -> _Section:
+    def section[Section: BaseModel](self, name: str, model: type[Section]) -> Section:
         """Return one section. Raises KeyError if it was not resolved."""
         settings = self.sections[name]
         assert isinstance(settings, model), name

@@ -9,11 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TypeVar
 
 from pydantic import BaseModel
-
-_Mark = TypeVar("_Mark")
 
 
 class Trait(Enum):
@@ -82,7 +79,7 @@ def names_with(model: type[BaseModel], *traits: Trait) -> tuple[str, ...]:
     return tuple(name for name, field in model.model_fields.items() if any(mark in traits for mark in field.metadata))
 
 
-def marks_of(model: type[BaseModel], kind: type[_Mark]) -> dict[str, _Mark]:
+def marks_of[Mark](model: type[BaseModel], kind: type[Mark]) -> dict[str, Mark]:
     """Return the marks of one class, such as `Flag`, by the name of their setting."""
     fields = model.model_fields.items()
     return {name: mark for name, field in fields for mark in field.metadata if isinstance(mark, kind)}

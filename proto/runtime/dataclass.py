@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TypeVar, dataclass_transform
-
-_T = TypeVar("_T")
+from typing import dataclass_transform
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def value(cls: type[_T]) -> type[_T]:
+def value[T](cls: type[T]) -> type[T]:
     """Make `cls` a hashable dataclass with slots that type checkers treat as frozen.
 
     Enforcing immutability at run time would make construction four times slower.

@@ -6,11 +6,9 @@ learner. On a 2 GHz CPU without SHA extensions, BLAKE3 reaches 3 GB/s, ten times
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from blake3 import blake3
 
-Digesting: TypeAlias = blake3
+type Digesting = blake3
 """Incremental hasher with `update`, `copy` and `hexdigest`."""
 
 

@@ -98,7 +98,7 @@ def test_new_versions_have_the_same_bits_with_the_kernels_of_an_old_processor():
 def test_sums_follow_the_documented_order():
     terms = list(DELTA[:960])
     while len(terms) % 2 == 0:
-        terms = list(map(add, terms[::2], terms[1::2]))
+        terms = list(map(add, terms[::2], terms[1::2], strict=True))
     assert row_sums(DELTA.reshape(-1, 960))[0] == reduce(add, map(float, terms))
     lanes = reduce(add, np.square(DELTA[: 1 << 16]).reshape(-1, 1024))
     assert sum_of_squares(DELTA[: 1 << 16], np.float32) == reduce(add, lanes.tolist())

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import numpy as np
 import torch
@@ -56,8 +56,6 @@ WRITE_SECONDS_MAX: Final = 300.0
 """Longest wait for a running write at exit, per WRITE_VALUES parameters or fewer."""
 WRITE_VALUES: Final = 500_000_000
 """With AdamW these take 8 GB, so the wait suffices for a disk of 30 MB/s."""
-
-_File = TypeVar("_File", bound=BaseModel)
 
 
 @dataclass
@@ -429,7 +427,7 @@ def read_index(path: Path) -> CheckpointIndex | None:
     return _read_json(path, CheckpointIndex, "its index")
 
 
-def _read_json(path: Path, model: type[_File], what: str) -> _File | None:
+def _read_json[File: BaseModel](path: Path, model: type[File], what: str) -> File | None:
     try:
         lines = path.read_bytes().split(b"\n")
     except FileNotFoundError:

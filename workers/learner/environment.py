@@ -9,7 +9,7 @@ import math
 import os
 from enum import Enum
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from pydantic import BaseModel
 
@@ -20,8 +20,6 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.settings import WorkerSettings
-
-_Settings = TypeVar("_Settings", bound=BaseModel)
 
 
 class FromEnv(Enum):
@@ -115,7 +113,7 @@ def default_run() -> str:
     return settings.id if settings.model_fields_set else ""
 
 
-def _read(section: str, model: type[_Settings], *fields: str) -> _Settings:
+def _read[Settings: BaseModel](section: str, model: type[Settings], *fields: str) -> Settings:
     names = [variable_name(f"{section}.{field}") for field in fields]
     variables = {name: os.environ[name] for name in names if os.environ.get(name)}  # Compose passes unset as empty
     return resolve({section: model}, environment=variables).section(section, model)

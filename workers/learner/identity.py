@@ -18,7 +18,7 @@ import secrets
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
@@ -133,7 +133,6 @@ class Owner(_Part):
 
 Ask = Callable[[str], AbstractContextManager[Identity]]
 """Requests an ID for an incarnation. Leaving the context confirms the ID."""
-_Kept = TypeVar("_Kept", Identity, Asked)
 
 
 def lock_assigned_id(
@@ -225,7 +224,7 @@ def _read(folder: Path) -> Identity | Asked | None:
         ) from None
 
 
-def _keep(part: _Kept, folder: Path) -> _Kept:
+def _keep[Kept: (Identity, Asked)](part: Kept, folder: Path) -> Kept:
     _write(folder / IDENTITY_NAME, part.model_dump_json())
     return part
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from threading import Lock
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from isles.workers.learner import private_names
 
-User = TypeVar("User")
 
-
-class SharedPatch(Generic[User]):
+class SharedPatch[User]:
     """Learners may add and remove themselves in any order, and in several threads.
 
     Args:

@@ -17,7 +17,7 @@ import secrets
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import tenacity
 
@@ -39,8 +39,6 @@ CLOSE_SECONDS: Final = 3.0
 """Wait for queued deletions at shutdown. A later sweep deletes the rest."""
 CLAIM_SECONDS: Final = 10.0
 """Wait of an upload for the claim on the bucket, after which S3 counts as unavailable."""
-
-_Result = TypeVar("_Result")
 
 
 class S3Blobs:
@@ -168,7 +166,7 @@ class S3Blobs:
             self._upkeep.start_surveys()
         return 0, 0
 
-    def _retry(self, request: Callable[[], _Result]) -> _Result:
+    def _retry[Result](self, request: Callable[[], Result]) -> Result:
         thread = threading.get_ident()
         retrying = tenacity.Retrying(
             sleep=self._is_interrupted.wait,  # type: ignore[arg-type]  # its result is ignored

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgpack
 
@@ -23,8 +23,6 @@ half as much as the lookup.
 UNREADABLE: Final = (msgpack.UnpackException, LookupError, RecursionError, TypeError, ValueError)
 """Exceptions that decoding corrupt bytes can raise."""
 
-_P = TypeVar("_P", bound=Part)
-
 
 @lru_cache(REFS_KEPT)
 def blob_ref(digest: str, size_bytes: int) -> BlobRef:
@@ -41,7 +39,7 @@ def unpack(data: bytes) -> Any:
     return msgpack.unpackb(data, use_list=False, strict_map_key=False)
 
 
-def decode(cls: type[_P], data: bytes, what: str) -> _P:
+def decode[P: Part](cls: type[P], data: bytes, what: str) -> P:
     """Decode and validate a stored value. Raises DamagedEntryError, naming the entry as `what`."""
     with _entry(what):
         return cls.model_validate(unpack(data), strict=True)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from isles.brokers.store.errors import SnapshotLostError
 from isles.brokers.store.index import FORMAT, FORMAT_KEY
@@ -26,8 +26,6 @@ from isles.proto.errors import UsageError
 
 OPENS_MAX: Final = 5
 """Attempts to open an index. One fails if a broker opens or closes the index at that moment."""
-
-_Item = TypeVar("_Item")
 
 
 class SqliteSnapshot(SqliteIndex):
@@ -81,7 +79,7 @@ class SqliteSnapshot(SqliteIndex):
     def scan(self, table: str) -> Iterable[Sequence[Any]]:
         return self._while_unchanged(partial(super().scan, table))
 
-    def _while_unchanged(self, query: Callable[[], Iterable[_Item]]) -> Iterator[_Item]:
+    def _while_unchanged[Item](self, query: Callable[[], Iterable[Item]]) -> Iterator[Item]:
         """Yield only what was read before any change. A change may also look like damage, or like the end."""
         try:
             for item in query():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from isles.ops.simulation.nodes.learner import Checkpoint
 
@@ -16,8 +16,6 @@ OFFSET_SECONDS: Final = 10_000.0
 """Maximum offset between two clocks. Processes must never compare times from different clocks."""
 RATES: Final = (0.7, 1.4)
 """Range of clock rates relative to simulated time."""
-
-Actor = TypeVar("Actor")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +58,7 @@ class Route(Protocol):
 
 
 @dataclass(eq=False)
-class Process(Generic[Actor]):
+class Process[Actor]:
     """One incarnation of one process."""
 
     name: str

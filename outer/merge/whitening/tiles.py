@@ -21,7 +21,7 @@ import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +32,6 @@ from isles.proto.codec.sums import sum_of_squares
 from isles.proto.run.manifest import TensorSlice
 
 Matrix = npt.NDArray[np.float64]
-_Result = TypeVar("_Result")
 
 TILE_COLUMNS: Final = 64
 """Limits the work per value. Runs with `wide-whitening` leave wider matrices to that module."""
@@ -66,7 +65,7 @@ def whiten(gradient: Vector, slices: Sequence[TensorSlice], momentum: Vector | N
     run_tiles(tasks, gradient.size)
 
 
-def run_tiles(tasks: Sequence[Callable[[], _Result]], num_values: int) -> list[_Result]:
+def run_tiles[Result](tasks: Sequence[Callable[[], Result]], num_values: int) -> list[Result]:
     """Run the tasks of a fragment, on all cores if it is large."""
     return run_all(tasks) if num_values > TASK_VALUES else [task() for task in tasks]
 

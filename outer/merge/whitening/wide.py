@@ -163,7 +163,9 @@ def _times(blocks: Sequence[Sequence[LeftFactor]], thin: Matrix | Vector, spans:
     """Multiply a matrix of blocks by a thin one. `spans` are the columns of the blocks."""
     factors = [right_factor(thin[span].astype(np.float64), BLOCK_LEVEL_MAX) for span in spans]
     num_values = sum(block.integers.size for row in blocks for block in row)
-    return np.concatenate(run_tiles([partial(_sum, map(product, row, factors)) for row in blocks], num_values))
+    return np.concatenate(
+        run_tiles([partial(_sum, map(product, row, factors, strict=True)) for row in blocks], num_values)
+    )
 
 
 def _sum(terms: Iterator[Vector]) -> Vector:

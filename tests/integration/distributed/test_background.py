@@ -86,7 +86,7 @@ def train_during_a_slow_gather(folder, slow_rank):
             may_send.set()
             job.optimizer.step()
         assert seen, "the optimizer has waited"
-        assert not all(map(torch.equal, before, map(local, parameters_of(job))))
+        assert not all(map(torch.equal, before, map(local, parameters_of(job)), strict=True))
         return len(seen)
 
 

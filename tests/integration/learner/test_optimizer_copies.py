@@ -92,9 +92,11 @@ def test_copies_in_a_list_follow_the_versions_and_a_restart(cluster: Any, tmp_pa
     cluster.start_outer()
     for seed in (0, 7):
         with cluster.make(seed=seed, checkpoint_dir=tmp_path, optimizer=Listed) as toy:
-            assert all(map(partial(torch.allclose, atol=1e-5), toy.optimizer.masters, toy.model.parameters()))
+            assert all(
+                map(partial(torch.allclose, atol=1e-5), toy.optimizer.masters, toy.model.parameters(), strict=True)
+            )
             toy.train_to(toy.version + 2)
-        assert all(map(partial(torch.allclose, atol=1e-5), toy.optimizer.masters, toy.model.parameters()))
+        assert all(map(partial(torch.allclose, atol=1e-5), toy.optimizer.masters, toy.model.parameters(), strict=True))
 
 
 def test_copies_follow_a_reset_from_a_stale_checkpoint(cluster: Any, tmp_path: Path) -> None:

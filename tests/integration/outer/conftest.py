@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -47,7 +47,6 @@ from isles.proto.transport.memory import MemoryBroker
 from support.broker_harness import InlineDisk
 
 Vector = npt.NDArray[np.float32]
-_Kind = TypeVar("_Kind", bound=Message)
 
 TURN_SECONDS = 0.02
 TURNS_MAX = 3000
@@ -114,7 +113,7 @@ class ScriptedClient:
                 case FetchFailed():
                     self.failed[event.blob.digest] = event.text
 
-    def ask(self, message: Message, kind: type[_Kind], payload: bytes | None = None) -> _Kind:
+    def ask[Kind: Message](self, message: Message, kind: type[Kind], payload: bytes | None = None) -> Kind:
         """Send a request and return its reply, which must have type `kind`."""
         self.connection.ask(message, payload)
         self.cluster.until(lambda: any(answer.ask is message for answer in self.answers))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -33,8 +33,6 @@ from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.observers import size_observers
 from isles.workers.learner.tensors.slots import is_resized_table, tensor_of
-
-_Reply = TypeVar("_Reply", bound=Message)
 
 FETCHES_MAX: Final = 5
 """Fetch attempts per fragment. The store keeps only recent versions, so a blob can be pruned during a slow transfer;
@@ -326,7 +324,7 @@ class ParameterFetcher:
 
     # --------------------------------------------------------------------------------------------------------- waiting
 
-    def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
+    def _ask[Reply: Message](self, message: Message, kind: type[Reply]) -> Reply:
         left = 0.0 if self._should_stop() else min(ASK_SECONDS, self._timeout_seconds)
         return ask(self._connection, message, kind, left, address=self._address)
 
@@ -348,15 +346,15 @@ class ParameterFetcher:
         )
 
 
-def ask(
+def ask[Reply: Message](
     connection: Connection,
     message: Message,
-    kind: type[_Reply],
+    kind: type[Reply],
     timeout_seconds: float,
     *,
     address: str,
     should_stop: Callable[[], bool] = lambda: False,
-) -> _Reply:
+) -> Reply:
     """Send a request and wait for a reply of type `kind`. A request that times out is not retried later.
 
     Raises:

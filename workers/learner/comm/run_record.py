@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.protocol import Answered, Welcomed, as_error
@@ -20,8 +20,6 @@ SLICE_SECONDS: Final = 0.25
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait for the reply to LEAVE. If LEAVE is lost, the lease expires instead."""
-
-_Answer = TypeVar("_Answer", Status, Welcome)
 
 
 def connect(
@@ -121,15 +119,15 @@ def say_hello(
     return _wait_for(read, connection, timeout_seconds, address=address, should_stop=should_stop)
 
 
-def _wait_for(
-    read: Callable[[ClientEvent], _Answer | None],
+def _wait_for[Answer: (Status, Welcome)](
+    read: Callable[[ClientEvent], Answer | None],
     connection: Connection,
     timeout_seconds: float,
     *,
     address: str,
     should_stop: Callable[[], bool],
     clock: Clock | None = None,
-) -> _Answer:
+) -> Answer:
     """Return the first answer that `read` extracts from a connection event. Raises as `say_hello` does."""
     clock = clock or SystemClock()
     deadline = clock.now() + timeout_seconds

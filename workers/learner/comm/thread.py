@@ -19,7 +19,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
-from typing import Final, TypeVar
+from typing import Final
 
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Announced, Answered, Notified, Refused, Welcomed
@@ -92,8 +92,6 @@ from isles.workers.learner.sync.events import (
 from isles.workers.learner.sync.progress_estimate import Estimate
 from isles.workers.learner.sync.state_machine import NOT_FINITE
 from isles.workers.learner.tensors.flat import FlatModel
-
-_Result = TypeVar("_Result")
 
 REFRESH_SECONDS: Final = 5.0
 """Interval between polls of all heads. Bounds the delay that a lost notification or NEW_VERSION causes."""
@@ -272,13 +270,13 @@ class CommThread:
             self._worker.shutdown(wait=True, cancel_futures=True)
             self._connection.close()
 
-    def _work(self, call: Callable[[], _Result]) -> _Result:
+    def _work[Result](self, call: Callable[[], Result]) -> Result:
         """Run `call` on the worker thread and return its result, sending heartbeats and receiving meanwhile.
 
         Received events are queued to keep their order. They are bounded: each payload follows a request or an offer.
         """
 
-        def timed() -> _Result:
+        def timed() -> Result:
             begun = time.thread_time()
             try:
                 return call()

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import torch
 
@@ -29,8 +29,6 @@ from isles.proto.messages import AskVersion, BlobRef, NewVersion, Row, SyncChoic
 from isles.proto.observability.logs import Logger
 from isles.workers.learner.comm.global_parameters import parameters_digest, payload_bytes_max
 from isles.workers.learner.sync.delta_buffers import CachedVersion
-
-_Result = TypeVar("_Result")
 
 FETCHES_AHEAD: Final = 2
 """Blobs in flight or buffered per fragment. One is decoded while the next downloads, and memory use does not depend on
@@ -48,11 +46,11 @@ BEHIND_SECONDS_MIN: Final = 10.0
 class Work(Protocol):
     """Runs a CPU-heavy call on any thread."""
 
-    def __call__(self, call: Callable[[], _Result], /) -> _Result:
+    def __call__[Result](self, call: Callable[[], Result], /) -> Result:
         """Block until `call` is done, and return its result or raise its error."""
 
 
-def run_inline(call: Callable[[], _Result], /) -> _Result:
+def run_inline[Result](call: Callable[[], Result], /) -> Result:
     """Run `call` on the caller's thread."""
     return call()
 

@@ -95,7 +95,7 @@ def for_this_rank(checkpoint: Checkpoint, tensors: ModelTensors, optimizers: Seq
                 local_parts[name].append(value)
     else:
         saved = [checkpoint.optimizer_state] if len(optimizers) == 1 else checkpoint.optimizer_state["optimizers"]
-        states, buffers = list(map(_by_number, saved, optimizers)), dict(checkpoint.buffers)
+        states, buffers = list(map(_by_number, saved, optimizers, strict=True)), dict(checkpoint.buffers)
         local_parts = defaultdict(list, {name: [value] for name, value in buffers.items()})
     for name, parameter in (*tensors.local_parameters.items(), *tensors.averages.items()):
         if name in local_parts:

@@ -154,7 +154,7 @@ class UndeclaredAverage(Check):
         self._seen.append(sample(self._parameter))
         if len(self._seen) < WINDOW_STEPS:
             return
-        is_average = any(map(self._has_averaged, self._copies, self._before))
+        is_average = any(map(self._has_averaged, self._copies, self._before, strict=True))
         self._seen, self._num_windows = [], self._num_windows + 1 if is_average else 0
         self._window_at = self._num_steps * (1 if 0 < self._num_windows < WINDOWS_MIN else 2)
         if self._num_windows >= WINDOWS_MIN and self._is_wrong():

@@ -74,7 +74,7 @@ def _uncast(saved: Any, loaded: Any) -> Any:
     if isinstance(saved, Tensor) and isinstance(loaded, Tensor) and saved.dtype != loaded.dtype:
         return saved.to(loaded.device)
     if type(saved) in (list, tuple) and type(loaded) is type(saved):
-        return type(saved)(map(_uncast, saved, loaded))
+        return type(saved)(map(_uncast, saved, loaded, strict=False))
     return saved if isinstance(saved, str) else loaded
 
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Accounting, ApplyRule, SyncSettings
@@ -33,11 +33,8 @@ class Vector(Protocol):
     def __mul__(self, factor: float, /) -> Self: ...
 
 
-V = TypeVar("V", bound=Vector)
-
-
 @dataclass(frozen=True, slots=True)
-class Subtract(Generic[V]):
+class Subtract[V: Vector]:
     """An update that subtracts a correction, which does not depend on the live parameters."""
 
     correction: V
@@ -48,7 +45,7 @@ class Subtract(Generic[V]):
 
 
 @dataclass(frozen=True, slots=True)
-class Replace(Generic[V]):
+class Replace[V: Vector]:
     """An update that overwrites the live parameters."""
 
     values: V
@@ -58,11 +55,11 @@ class Replace(Generic[V]):
         return self.values
 
 
-Change = Subtract[V] | Replace[V]
+type Change[V: Vector] = Subtract[V] | Replace[V]
 
 
 @dataclass(slots=True)
-class PendingDelta(Generic[V]):
+class PendingDelta[V: Vector]:
     """The anchor and residual of one fragment; the live parameters `theta` stay with their model.
 
     A `snapshot` shares the vectors, since no method changes one.

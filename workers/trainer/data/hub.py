@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Final, TypeVar
+from typing import Final
 
 from isles.proto.errors import IslesError, OfflineError, UnreachableError, UsageError
 from isles.workers.trainer.data.hub_retry import download_error, is_cut_off, is_offline, temporary_error, with_retries
@@ -24,8 +24,6 @@ LOOKUP_SECONDS: Final = 10
 """A mistyped relative path can look like a Hub name, so the first request must not wait long."""
 
 DOWNLOAD_THREADS: Final = 8
-
-_Result = TypeVar("_Result")
 
 
 class HubDataset:
@@ -149,9 +147,9 @@ def _splits(name: str, config: str, revision: str | None, root: str, streamed: s
     return {str(split): [file.removeprefix(root) for file in files] for split, files in splits.items()}
 
 
-def _ask(
-    call: Callable[[], _Result], failure: str, remedy: str, *, may_be_path: bool = False, streamed: str = ""
-) -> _Result:
+def _ask[Result](
+    call: Callable[[], Result], failure: str, remedy: str, *, may_be_path: bool = False, streamed: str = ""
+) -> Result:
     """Make a call with retries. Raises UnreachableError if the Hub is unavailable, and otherwise UsageError.
 
     On an offline machine, a name that `may_be_path` is more likely a mistyped path, and so an OfflineError.

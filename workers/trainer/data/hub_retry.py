@@ -12,7 +12,7 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from socket import gaierror
 from time import sleep, time
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from isles.proto.errors import IslesError, UnreachableError, UsageError
 from isles.workers.trainer.data.streaming.retry import START_SECONDS, TemporaryError, repeat, retrying
@@ -23,10 +23,8 @@ CAUSES_MAX: Final = 16
 """Depth to which chained exceptions are searched. A chain may be a cycle."""
 DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EACCES, errno.ENOTDIR, errno.EIO)
 
-_Result = TypeVar("_Result")
 
-
-def with_retries(call: Callable[[], _Result], failure: str, *, streamed: str = "") -> _Result:
+def with_retries[Result](call: Callable[[], Result], failure: str, *, streamed: str = "") -> Result:
     """Return the result of `call`, which is repeated after status 429 or 5xx and after a dropped connection.
 
     Other errors are raised at once and unchanged, so that a wrong name or an offline machine fails quickly.
@@ -41,7 +39,7 @@ def with_retries(call: Callable[[], _Result], failure: str, *, streamed: str = "
         UsageError: If the Hub refuses the token.
     """
 
-    def attempt() -> _Result:
+    def attempt() -> Result:
         try:
             return call()
         except Exception as error:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import UsageError
@@ -29,8 +29,6 @@ LARGE_BYTES: Final = 20 * 10**9
 
 PLAIN_NAMES_VERSION: Final = 11
 """The last data version that knows only plain split words, which is enough for source code."""
-
-File = TypeVar("File", str, Path)
 
 
 class NoFilesError(UsageError):
@@ -207,7 +205,7 @@ def _remove_overlap(sources: Sources, settings: DataSettings, notes: Notes) -> N
     sources.train = rest or sources.train
 
 
-def choose_splits(
+def choose_splits[File: (str, Path)](
     splits: dict[str, list[File]], setting: str, settings: DataSettings, notes: Notes
 ) -> tuple[list[File], list[File]]:
     """Return the training and validation files that one source contributes."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from isles.workers.trainer.data.versions import DataRules
 
@@ -29,8 +29,6 @@ _WHOLE: Final = re.compile(rf"(?:public|private)?{_WORD}(?:(?P<set>{_SET})|{_DAT
 _ENDING: Final = re.compile(f"{_WORD}$")
 _HUMP: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
-_Key = TypeVar("_Key", bound=Hashable)
-
 
 def split_word(name: str) -> str | None:
     """Return the split of the last plain split word in a name: `train_data_val.csv` is validation data."""
@@ -43,7 +41,7 @@ def whole_split(name: str, *, is_expected: bool = False) -> str | None:
     return _ALL[match["word"]] if match and (is_expected or match["set"] or match["word"] not in _DOUBTFUL) else None
 
 
-def splits_of(paths: Mapping[_Key, Sequence[str]], rules: DataRules) -> dict[_Key, str | None]:
+def splits_of[Key: Hashable](paths: Mapping[Key, Sequence[str]], rules: DataRules) -> dict[Key, str | None]:
     """Return the split of each path of one source, given as the names of its folders and its file."""
     found = {key: next(filter(None, map(split_word, names)), None) for key, names in paths.items()}
     if not rules.finds_joined_split_names:
@@ -56,7 +54,7 @@ def splits_of(paths: Mapping[_Key, Sequence[str]], rules: DataRules) -> dict[_Ke
     for name, word in _counterparts(names).items():
         (doubtful if word in _DOUBTFUL else guesses)[name] = _ALL[word]
 
-    def completed(known: Mapping[str, str]) -> dict[_Key, str | None]:
+    def completed(known: Mapping[str, str]) -> dict[Key, str | None]:
         return {key: found[key] or next(filter(None, map(known.get, parts)), None) for key, parts in paths.items()}
 
     # Beside `training` and `marketing`, `development` is a topic.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -34,8 +34,6 @@ BLOBS = NewBlobs(parameters_digest="1" * 64, optimizer_digest="3" * 64, update=B
 LIST_SECONDS = 2.0
 GRACE_SECONDS = 0.5
 SYNC = SyncSettings(quorum=1, grace_min_seconds=GRACE_SECONDS, grace_max_seconds=GRACE_SECONDS)
-
-_Kind = TypeVar("_Kind")
 
 
 class RoundHarness:
@@ -90,7 +88,7 @@ class RoundHarness:
         self.clock.advance(seconds)
         return self.handle(TimerFired())
 
-    def one(self, kind: type[_Kind]) -> _Kind:
+    def one[Kind](self, kind: type[Kind]) -> Kind:
         [found] = [instruction for instruction in self.instructions if isinstance(instruction, kind)]
         return found
 

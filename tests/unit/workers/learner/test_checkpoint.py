@@ -71,7 +71,7 @@ def same(left: Any, right: Any) -> bool:
     if isinstance(left, dict):
         return set(left) == set(right) and all(same(left[key], right[key]) for key in left)
     if isinstance(left, list | tuple):
-        return type(left) is type(right) and len(left) == len(right) and all(map(same, left, right))
+        return type(left) is type(right) and len(left) == len(right) and all(map(same, left, right, strict=True))
     return bool(left == right)
 
 

@@ -120,7 +120,7 @@ def _rows(values: Any, formulas: Any) -> Iterator[tuple[int, list[Any]]]:
     for number, (cells, sources) in enumerate(zip(values.rows, formulas.rows, strict=True), 1):
         if number > SHEET_ROWS_MAX:
             raise ValueError(f"a sheet has more than {SHEET_ROWS_MAX:,} rows")
-        row = list(map(_value, cells, sources))
+        row = list(map(_value, cells, sources, strict=True))
         while row and not str(row[-1]).strip():
             row.pop()
         if row:

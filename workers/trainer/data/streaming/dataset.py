@@ -124,8 +124,8 @@ def open_streams(
     converter.new_warnings()  # those so far are returned below
     digests = [one.digest() for one in (*listings, *filter(None, [evaluation]))]
     digests += [digest_of(b"".join(one.examples)) for one in (*samples, *validation)]  # covers tokenizer and layout
-    described = "; ".join(map(_describe, labels, weights, listings, sources))
-    warnings = [*notes.sentences(), *map(_few_shards_warning, labels, listings, sources), *sample_warnings]
+    described = "; ".join(map(_describe, labels, weights, listings, sources, strict=True))
+    warnings = [*notes.sentences(), *map(_few_shards_warning, labels, listings, sources, strict=True), *sample_warnings]
     tallies = notes.tallies() and f"{notes.tallies()} of the sample"
     filled = [source.count_filled_shards() for source in sources]
     return PreparedData(

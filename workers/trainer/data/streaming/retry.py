@@ -10,7 +10,7 @@ from concurrent.futures import Future, wait
 from contextvars import ContextVar, copy_context
 from threading import Event, Thread, current_thread, main_thread
 from time import monotonic
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.runtime.advice import advised
@@ -27,9 +27,6 @@ LOG_SECONDS: Final = 60.0
 POLL_SECONDS: Final = 0.1
 REQUEST_THREADS: Final = 4
 """Calls that `concurrently` makes at once. Each may hold a block of records."""
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 class Patience(NamedTuple):
@@ -55,7 +52,7 @@ class TemporaryError(Exception):
         self.asked_seconds = asked_seconds
 
 
-def retrying(call: Callable[[], _Result], what: str, *, is_first_contact: bool = False) -> _Result:
+def retrying[Result](call: Callable[[], Result], what: str, *, is_first_contact: bool = False) -> Result:
     """Return the result of `call`, which is repeated after a `TemporaryError`.
 
     Raises:
@@ -63,7 +60,7 @@ def retrying(call: Callable[[], _Result], what: str, *, is_first_contact: bool =
     """
     stop, seconds = PATIENCE.get(Patience(Event()))
 
-    def attempt() -> _Result:
+    def attempt() -> Result:
         if stop.is_set():
             raise UnreachableError(f"Stopped while reading {what}.")
         return concurrently(lambda _: call(), [None], what)[0] if current_thread() is main_thread() else call()
@@ -71,15 +68,15 @@ def retrying(call: Callable[[], _Result], what: str, *, is_first_contact: bool =
     return repeat(attempt, f"Cannot read {what}", _pauses(), seconds, stop.wait, is_first_contact=is_first_contact)
 
 
-def repeat(
-    call: Callable[[], _Result],
+def repeat[Result](
+    call: Callable[[], Result],
     failure: str,
     pauses: Iterator[float],
     seconds: float,
     sleep: Callable[[float], Any],
     *,
     is_first_contact: bool = False,
-) -> _Result:
+) -> Result:
     """Return the result of `call`, which is repeated after a `TemporaryError`.
 
     Args:
@@ -133,13 +130,13 @@ def _pauses() -> Iterator[float]:
         delay = min(2 * delay, DELAY_SECONDS_MAX)
 
 
-def concurrently(function: Callable[[_Item], _Result], items: Sequence[_Item], what: str) -> list[_Result]:
+def concurrently[Item, Result](function: Callable[[Item], Result], items: Sequence[Item], what: str) -> list[Result]:
     """Apply a function in other threads, so that latencies overlap, and a silent server cannot delay a signal.
 
     Raises the error of the first item that has one, or UnreachableError if a stop is requested.
     """
     stop = PATIENCE.get(Patience(Event())).stop
-    futures: list[Future[_Result]] = [Future() for _ in items]
+    futures: list[Future[Result]] = [Future() for _ in items]
 
     def run(first: int) -> None:
         for index in range(first, len(items), REQUEST_THREADS):

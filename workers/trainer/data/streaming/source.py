@@ -18,7 +18,7 @@ from contextlib import closing, contextmanager, nullcontext
 from itertools import groupby
 from pathlib import Path
 from threading import RLock
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import numpy as np
 
@@ -77,7 +77,6 @@ DAMAGE_ROWS: Final = 1000
 
 SkipRest = Callable[[str, UsageError], None]
 """Called with the name of a file that cannot be read any further, and the cause."""
-_Item = TypeVar("_Item")
 
 
 class _Taken(NamedTuple):
@@ -509,7 +508,7 @@ def _in_blocks(records: Records, room: int) -> Iterator[tuple[Pairs, bool]]:
     yield block, True
 
 
-def _shuffled(items: Sequence[_Item], key: str) -> list[_Item]:
+def _shuffled[Item](items: Sequence[Item], key: str) -> list[Item]:
     """Shuffle with numpy's legacy generator, whose output is the same in every release."""
     order = np.random.RandomState(int(digest_of(key.encode())[:8], 16)).permutation(len(items))
     return [items[index] for index in order.tolist()]

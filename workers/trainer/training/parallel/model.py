@@ -6,7 +6,7 @@ import gc
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -18,8 +18,6 @@ from isles.workers.learner.tensors.dtensors import box_of, local
 from isles.workers.trainer.models.blocks import find_blocks
 from isles.workers.trainer.models.deferred import DeferredModel
 from isles.workers.trainer.training.parallel.ranks import SINGLE, Ranks
-
-_Result = TypeVar("_Result")
 
 
 class _Root(nn.Module):
@@ -48,7 +46,7 @@ class LocalModel:
         return value
 
     @torch.no_grad()
-    def infer(self, function: Callable[[], _Result]) -> _Result:
+    def infer[Result](self, function: Callable[[], Result]) -> Result:
         """Call `function`, which uses `module`, without gradients."""
         return function()
 
@@ -160,8 +158,8 @@ class ShardedModel(LocalModel):
         return root
 
     @torch.no_grad()
-    def infer(self, function: Callable[[], _Result]) -> _Result:
-        results: list[_Result] = []
+    def infer[Result](self, function: Callable[[], Result]) -> Result:
+        results: list[Result] = []
         self._root(lambda: results.append(function()))
         self._root.reshard()  # otherwise only a backward pass would
         return results[0]

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
@@ -26,8 +26,6 @@ from isles.workers.learner.distributed.connection import RANK_SECONDS, Tag
 from isles.workers.learner.settings import Parallel
 
 TORCHRUN_VARIABLES: Final = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True)
@@ -71,7 +69,7 @@ class Ranks:
                     "of a worker the same flags and files."
                 )
 
-    def in_turns(self, action: Callable[[], _Result]) -> _Result:
+    def in_turns[Result](self, action: Callable[[], Result]) -> Result:
         """Run `action`, which must not communicate, on one rank of each machine at a time."""
         num_turns = int(self.gather(int(os.environ.get("LOCAL_WORLD_SIZE") or self.size)).max())
         for turn in range(self.rank % num_turns):

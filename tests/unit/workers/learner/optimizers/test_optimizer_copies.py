@@ -210,7 +210,7 @@ def test_copies_that_no_checkpoint_holds_begin_at_the_restored_parameters() -> N
         copies.is_copy_by_key = {}  # as an earlier release stored it
         for one in parameters:
             one.normal_()
-    assert all(map(torch.equal, optimizer.slow, parameters))
+    assert all(map(torch.equal, optimizer.slow, parameters, strict=True))
     assert copies.is_copy_by_key == {"@slow": True}
 
 
