@@ -1,4 +1,4 @@
-"""Give the CPU build of torch `cuda` devices that compute real values on the CPU.
+"""Give torch `cuda` devices that compute real values on the CPU.
 
 To use it in a test, put the test in `tests/gpu/` and run `pytest tests/gpu`. That process, and every Python process
 that it starts, sees two GPUs. The fixture `emulator` is this module, for tests that count or need a certain card:
@@ -20,7 +20,8 @@ CUDA_VISIBLE_DEVICES is honoured.
 Limits: values and type checks are those of CPU kernels. Streams and events do nothing, so races are not found; the
 fake device finds those. There is no caching allocator, so no fragmentation, and each process has the whole GPU.
 Kernels' workspaces are not counted. The random generator is the CPU's. Gloo stands in for NCCL, and bitsandbytes runs
-its CPU code. Triton, CUDA graphs and sparse tensors are missing. It needs Linux and the pinned CPU build of torch.
+its CPU code. Triton, CUDA graphs and sparse tensors are missing. It needs Linux and the pinned torch, built for the CPU
+or for CUDA.
 """
 
 import os

@@ -25,6 +25,12 @@ def _import_torch(module, execute):
     cuda_module.install()
 
 
+def _import_overrides(module, execute):
+    """Leave out the kernels that a CUDA build registers from Python, such as Triton's."""
+    execute(module)
+    module._register_all_overrides = lambda: None
+
+
 def _import_bitsandbytes(module, execute):
     from support.emulated_gpu import kernels
 
@@ -38,7 +44,12 @@ def _import_launcher(module, execute):
     module.GPU_DRIVER_FILES = (__file__,)
 
 
-IMPORTERS = {"torch": _import_torch, "bitsandbytes": _import_bitsandbytes, "isles.ops.launcher.gpus": _import_launcher}
+IMPORTERS = {
+    "torch": _import_torch,
+    "torch._native.registry": _import_overrides,
+    "bitsandbytes": _import_bitsandbytes,
+    "isles.ops.launcher.gpus": _import_launcher,
+}
 
 
 class _Finder:
