@@ -1,12 +1,12 @@
-# One command per chore; `make` alone lists them. Needs nothing but Python 3.11 to 3.15 with pip or ensurepip.
+# One command per chore; `make` alone lists them. Needs nothing but Python 3.15 with pip or ensurepip.
 #
-#   TORCH_SOURCE   where pip finds a build of torch for the CPU, AMD or an older
-#                  driver: the address of a package index, or a folder of
+#   TORCH_SOURCE   where pip finds a build of torch for the CPU or for AMD GPUs:
+#                  the address of a package index, or a folder of
 #                  wheels. Without it pip's own settings decide, and on Linux
 #                  a plain package index brings a download of 3 GB with CUDA 13.
 #                  .venv remembers it, and another value replaces torch.
-#   PYTHON         the interpreter that makes .venv; without it the first
-#                  python3* that is supported
+#   PYTHON         the interpreter that makes .venv; without it python3 or
+#                  python3.15
 #   RUN_DIR        run folder of `make demo`
 #   UP_FLAGS       its further flags
 #   TEST_FLAGS     further flags of pytest for test, long, gpu, check and soak
@@ -25,7 +25,7 @@ BIN := $(VENV)/bin
 RUN_DIR ?= runs/demo
 SOAK_RECORD := .pytest_cache/soak.txt
 CPU_REPORT := build/cpu-report.txt
-CANDIDATES := python3 python3.11 python3.12 python3.13 python3.14 python3.15
+CANDIDATES := python3 python3.15
 PACKAGES := brokers ops outer proto workers
 BENCHMARKS = $(sort $(filter-out %/__init__.py,$(wildcard benchmarks/*.py benchmarks/*/run.py)))
 
@@ -33,7 +33,7 @@ SOURCE_RECORD := $(VENV)/.torch-source
 LAST_SOURCE := $(shell cat $(SOURCE_RECORD) 2>/dev/null)
 SOURCE := $(or $(TORCH_SOURCE),$(LAST_SOURCE))
 # A URL is an index beside the configured one, anything else a folder of wheels. Its build wins either way: pip ranks
-# 2.13.0+cpu and 2.13.0+cu126 above 2.13.0.
+# 2.16.0+cpu above 2.16.0.
 TORCH_FLAGS = $(if $(SOURCE),$(if $(findstring ://,$(SOURCE)),--extra-index-url,--find-links) "$(SOURCE)")
 ONLY_SOURCE = $(if $(findstring ://,$(SOURCE)),--index-url "$(SOURCE)",--no-index)
 # Only wheels: compiling numpy or pyarrow would take an hour, and then probably fail.
@@ -151,8 +151,8 @@ $(VENV)/.installed-train $(VENV)/.installed-test $(VENV)/.installed-dev: | switc
 endif
 
 # Among several places, pip ignores one that lacks the pinned torch, so the source is first asked alone. If a working torch
-# is to be replaced, that is a dry run: its dependencies are reinstalled with it, because NVIDIA's packages for CUDA 12
-# and 13 overwrite each other. The URL may hold a password.
+# is to be replaced, that is a dry run: its dependencies are reinstalled with it, because those of two builds may
+# overwrite each other. The URL may hold a password.
 switch-torch: IS_INSTALLED = $(wildcard $(VENV)/.installed-train)
 switch-torch: | $(VENV)/bin/python
 	@set -e; if ! $(BIN)/python scripts/check_platform.py has-build; then \
@@ -173,11 +173,10 @@ $(VENV)/bin/python:
 	    "$$python" -m venv $(VENV) >/dev/null 2>&1 && exit 0; \
 	    "$$python" -m venv --without-pip $(VENV) && "$$python" -m pip --python $(BIN)/python install pip && exit 0; \
 	    rm -rf $(VENV); \
-	    package=$$("$$python" -c 'import sys; print("python3.%d-venv" % sys.version_info[1])'); \
-	    echo "$$python cannot make $(VENV). It needs pip 22.3 or newer, or ensurepip (on Debian and Ubuntu: $$package)." >&2; \
+	    echo "$$python cannot make $(VENV). It needs pip 22.3 or newer, or ensurepip (on Debian and Ubuntu: python3.15-venv)." >&2; \
 	    exit 2; \
 	  fi; \
 	  first_reason=$${first_reason:-$$reason}; \
 	done; \
-	echo "$${first_reason:-isles needs Python 3.11 to 3.15, and found none of: $(or $(PYTHON),$(CANDIDATES)).}" >&2; \
+	echo "$${first_reason:-isles needs Python 3.15, and found none of: $(or $(PYTHON),$(CANDIDATES)).}" >&2; \
 	exit 2

@@ -4,7 +4,7 @@
 name: isles-worker
 
 resources:
-  accelerators: L4:1
+  accelerators: L4:1 # torch needs NVIDIA driver 580 or newer; if the cloud's default image is older, add `image_id`
   use_spot: true
   job_recovery:
     max_restarts_on_errors: 3
@@ -20,11 +20,9 @@ secrets:
 setup: |
   set -e
   pip install uv
-  uv venv --allow-existing --python 3.12 ~/isles-env
-  # An old card or driver needs a build of torch for CUDA 12.
-  build=$(~/isles-env/bin/python scripts/check_platform.py cuda-build)
-  uv pip install --python ~/isles-env/bin/python ${build:+--torch-backend=$build} \
-    --constraint constraints.txt '.[bitsandbytes,hf,relay]'
+  uv venv --allow-existing --python 3.15 ~/isles-env
+  ~/isles-env/bin/python scripts/check_platform.py gpus
+  uv pip install --python ~/isles-env/bin/python --constraint constraints.txt '.[bitsandbytes,hf,relay]'
 
 run: |
   set -e

@@ -12,7 +12,7 @@ from isles.proto.errors import IslesError, UsageError
 
 RELEASE: Final = "0.3.0"
 """isles extends torchtitan's `Trainer`, whose methods change with every release."""
-INSTALL: Final = f"Run `pip install torchtitan=={RELEASE} 'torch==2.14.*' 'tokenizers<1'`"
+INSTALL: Final = f"Run `pip install torchtitan=={RELEASE} 'tokenizers<1'`"
 
 
 def _load_trainer() -> Callable[[], None]:

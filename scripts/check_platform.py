@@ -1,8 +1,8 @@
 """Stop `make` at once if the pins of constraints.txt have no wheels for this Python and this system.
 
 With the argument `announce`, also check the GPUs before the first installation, and say how much it downloads. With
-`has-build`, exit with 0 only if torch is already the build of TORCH_SOURCE. With `cuda-build`, print the build that the
-GPUs need, unless the default one suits them. Python 3.6 must be able to run this.
+`has-build`, exit with 0 only if torch is already the build of TORCH_SOURCE. With `gpus`, stop if no build of torch can
+use the GPUs. Python 3.6 must be able to run this.
 """
 
 import importlib.util
@@ -15,28 +15,26 @@ import sys
 import sysconfig
 from pathlib import Path
 
-PYTHON_MIN, PYTHON_MAX = (3, 11), (3, 15)
+PYTHON = (3, 15)
 # The oldest release of each system for which torch has wheels, and the processors.
 SYSTEMS = {"glibc": ((2, 28), ("x86_64", "aarch64")), "macOS": ((14,), ("arm64",))}
 SUPPORTED = (
-    "isles supports 64-bit CPython 3.11 to 3.15, not free-threaded, on\n"
+    "isles supports 64-bit CPython 3.15, not free-threaded, on\n"
     "  - Linux with glibc 2.28 or newer, on x86-64 or Arm (on Windows, use WSL 2)\n"
     "  - macOS 14 or newer, on Apple silicon\n"
-    "Name another Python with `make PYTHON=/path/to/python3 ...`, or use Docker: see docs/guides/compose.md."
+    "Install it, for example with `uv python install 3.15`, or name it with `make PYTHON=/path/to/python3 ...`.\n"
+    "Or use Docker: see docs/guides/compose.md."
 )
 INDEXES = "https://download.pytorch.org/whl"
-# Builds of the pinned torch. Later releases lack some of them, so look them up again when the pin rises.
-LEGACY_BUILD, BLACKWELL_BUILD, AMD_BUILD = "cu126", "cu129", "rocm7.2"
-# What the default build of torch and those for CUDA 12 support. ops/hosts/bootstrap.py chooses for SSH hosts.
+# What the CUDA builds of the pinned torch need. ops/hosts/bootstrap.py checks the same on SSH hosts.
 DRIVER_MIN, CAPABILITY_MIN = 580, 7.5
-LEGACY_DRIVER_MIN, LEGACY_CAPABILITY_MAX, LEGACY_PYTHON_MAX = 525, 9.0, (3, 14)
 QUERY_SECONDS = 30.0
 
 
 def unsupported_part() -> str:
     """Describe what has no wheels on this machine, or return an empty string."""
     python = f"{platform.python_implementation()} {platform.python_version()}"
-    if not python.startswith("CPython") or not PYTHON_MIN <= sys.version_info[:2] <= PYTHON_MAX:
+    if not python.startswith("CPython") or sys.version_info[:2] != PYTHON:
         return python
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         return f"free-threaded {python}"
@@ -61,25 +59,15 @@ def query_gpus(field: str) -> "list[float]":
     return [float(number) for number in re.findall(rb"(?m)^ *(\d+\.\d+)", output)]
 
 
-def gpu_mismatch() -> "tuple[str, str]":
-    """Return why the default build of torch cannot use the GPUs, and a build that can. Either may be empty."""
+def gpu_mismatch() -> str:
+    """Return why no build of torch can use the GPUs and the remedy, or an empty string."""
+    capability = max(query_gpus("compute_cap"), default=CAPABILITY_MIN)
+    if capability < CAPABILITY_MIN:
+        return f"A GPU of compute capability {capability} is too old for torch. Use one with {CAPABILITY_MIN} or more."
     driver = int(min(query_gpus("driver_version"), default=DRIVER_MIN))
-    capabilities = query_gpus("compute_cap") or [CAPABILITY_MIN]
-    build = LEGACY_BUILD if max(capabilities) <= LEGACY_CAPABILITY_MAX else BLACKWELL_BUILD
     if driver < DRIVER_MIN:
-        failure = f"NVIDIA driver {driver} is too old for the default build of torch, which needs {DRIVER_MIN}."
-        return failure, build if driver >= LEGACY_DRIVER_MIN else ""
-    if min(capabilities) < CAPABILITY_MIN and build == LEGACY_BUILD:
-        return f"A GPU of compute capability {min(capabilities)} is too old for the default build of torch.", build
-    return "", ""
-
-
-def remedy(build: str) -> str:
-    """Say how to get a build for CUDA 12, or what is left if `build` is empty."""
-    if not build:
-        return f"Update the driver. Or, to use the CPU, start again after\n  export TORCH_SOURCE={INDEXES}/cpu"
-    older_python = "\n  make clean; export PYTHON=python3.14  # or older" * (sys.version_info[:2] > LEGACY_PYTHON_MAX)
-    return f"To use CUDA 12, start again after{older_python}\n  export TORCH_SOURCE={INDEXES}/{build}"
+        return f"NVIDIA driver {driver} is too old for torch. Update it to {DRIVER_MIN} or newer."
+    return ""
 
 
 def has_build(source: str) -> bool:
@@ -103,8 +91,7 @@ def download_notice(source: str) -> str:
         return "The first installation downloads up to 0.7 GB."
     return (
         "The first installation downloads 3 to 4 GB and needs up to 8 GB of disk, mostly for torch's CUDA libraries.\n"
-        "They serve only NVIDIA GPUs. For an AMD GPU, press Ctrl-C and start again, with Python 3.14 or older, after\n"
-        f"  export TORCH_SOURCE={INDEXES}/{AMD_BUILD}\n"
+        "They serve only NVIDIA GPUs. For an AMD GPU, press Ctrl-C and see docs/guides/gpus.md.\n"
         "Without a GPU, the CPU build (0.2 GB) is enough:\n"
         f"  export TORCH_SOURCE={INDEXES}/cpu"
     )
@@ -117,15 +104,12 @@ def main() -> None:
     source = os.environ.get("TORCH_SOURCE", "")
     if sys.argv[1:] == ["has-build"]:
         sys.exit(0 if has_build(source) else 1)
-    if sys.argv[1:] == ["cuda-build"]:
-        failure, build = gpu_mismatch()
-        if failure and not build:
-            sys.exit(f"{failure} Choose a machine or an image with driver {LEGACY_DRIVER_MIN} or newer.")
-        sys.stdout.write(build)
+    if sys.argv[1:] == ["gpus"]:
+        sys.exit(gpu_mismatch() or 0)
     if sys.argv[1:] == ["announce"] and importlib.util.find_spec("torch") is None:
-        failure, build = ("", "") if source else gpu_mismatch()
+        failure = "" if source else gpu_mismatch()
         if failure:
-            sys.exit(f"{failure}\n{remedy(build)}")
+            sys.exit(f"{failure}\nOr, to use the CPU, start again after\n  export TORCH_SOURCE={INDEXES}/cpu")
         sys.stdout.write(f"\n{download_notice(source)}\n\n")
 
 

@@ -63,11 +63,9 @@ USEFUL_EXPORT = r"(?im)^\s*export\s+((?:HF|PIP|UV)_\w+|(?:https?|all)_proxy|SSL_
 SYSTEM_CERTIFICATES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
 UV_VERSION_MIN = (0, 8)
 GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
-LEGACY_BACKEND = "cu126"
-LEGACY_DRIVER_MIN = 525
-LEGACY_CAPABILITY_MAX = 9.0
-CAPABILITY_MIN = 7.5
-"""Newer builds of torch have no kernels for cards below this compute capability, such as the V100 and the P100."""
+DRIVER_MIN, CAPABILITY_MIN = 580, 7.5
+"""What the CUDA builds of torch need. The V100 and the P100 have a lower compute capability."""
+IS_SUPPORTED = "import sys; print(sys.version_info >= (3, 15))"
 PROBE = """
 import torch
 count = torch.cuda.device_count() * torch.cuda.is_available()
@@ -143,15 +141,24 @@ def query(*command: str) -> str:
     return output.decode(errors="replace").strip()
 
 
-def torch_backend(drivers: Sequence[str]) -> str:
-    """Choose uv's `--torch-backend`. Its `auto` goes by the driver alone, which may be new although the card is old."""
+def check_gpus(drivers: Sequence[str]) -> None:
+    """Refuse GPUs that no published build of torch can use, before gigabytes are downloaded."""
     listing = query("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
-    capabilities = [float(text) for text in re.findall(r"^ *(\d+\.\d+) *$", listing, re.MULTILINE)]
-    releases = [int(text) for driver in drivers for text in re.findall(r"^ *(\d+)\.", driver)]
-    if not capabilities or not releases or min(releases) < LEGACY_DRIVER_MIN:
-        return "auto"
-    is_legacy = min(capabilities) < CAPABILITY_MIN and max(capabilities) <= LEGACY_CAPABILITY_MAX
-    return LEGACY_BACKEND if is_legacy else "auto"
+    capability = max(map(float, re.findall(r"(?m)^ *(\d+\.\d+) *$", listing)), default=CAPABILITY_MIN)
+    driver = min((int(text) for one in drivers for text in re.findall(r"^ *(\d+)\.", one)), default=DRIVER_MIN)
+    if capability < CAPABILITY_MIN:
+        raise StepError(
+            f"A GPU of compute capability {capability} is too old for torch. Use one with {CAPABILITY_MIN} or more, "
+            "or pass --device cpu."
+        )
+    if driver < DRIVER_MIN:
+        raise StepError(
+            f"NVIDIA driver {driver} is too old for torch. Update it to {DRIVER_MIN} or newer, or pass --device cpu."
+        )
+
+
+def are_gpus_hidden() -> bool:
+    return os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
 
 
 def digest(*values: object) -> str:
@@ -384,7 +391,7 @@ class Installer:
             path.unlink()
         return bool(query(str(self._uv), "--version"))
 
-    def install(self, folder: Path, plan: Any, backend: str, tree: Path) -> None:
+    def install(self, folder: Path, plan: Any, tree: Path) -> None:
         """Create an environment in `folder`, preferring the launcher's versions of Python and of all packages."""
         uv, lock, wanted = str(self._uv), folder / "requirements.txt", folder / "requirements.in"
         self._lines, pip = plan["lines"], pip_settings()
@@ -392,9 +399,8 @@ class Installer:
         create = [uv, "venv", "--no-project", "--python-preference=system", "--allow-existing", str(folder), "--python"]
         self._first_of(
             "finding Python",
-            [[*create, version, "--no-python-downloads"] for version in (plan["python"], ">=3.11")]
-            + [[*create, plan["python"]]],
-            "Install Python 3.11 or newer there, since uv could not download one.",
+            [[*create, plan["python"], "--no-python-downloads"], [*create, plan["python"]]],
+            f"Install Python {plan['python']} there, since uv could not download one.",
         )
         isles = f"isles[{plan['extras']}] @ {(self._root / plan['wheel']).as_uri()}"
         wanted.write_text("\n".join([isles, *plan["requirements"]]), encoding="utf-8")
@@ -405,7 +411,7 @@ class Installer:
         # The override also decides against packages that depend on another isles.
         shared = [f"--override={folder / 'isles.in'}", *files[1:], *index_flags(pip)]
         resolve = [*self._compile(folder, lock), str(wanted), *files[:1], *editables, *shared]
-        sources = self._torch_sources(folder, plan, backend)
+        sources = self._torch_sources(folder, plan)
         source = sources[self._first_of("resolving packages", [resolve + flags for flags in sources], PACKAGE_REMEDY)]
         lock.write_bytes(re.sub(rb"(?m)^-e .*$", b"", lock.read_bytes()))
         # The user's lines are given again because they may name indexes and hashes, which the lock file leaves out.
@@ -473,16 +479,16 @@ class Installer:
         """Start a command that resolves requirements into `lock`, preferring the versions that are in it."""
         return [str(self._uv), "pip", "compile", "--quiet", "--python", str(folder), "--output-file", str(lock)]
 
-    def _torch_sources(self, folder: Path, plan: Any, backend: str) -> "list[list[str]]":
+    def _torch_sources(self, folder: Path, plan: Any) -> "list[list[str]]":
         """List the flags that select a build of torch, best first. uv's own choice needs PyTorch's index."""
         source = plan["torch_source"]
         if not source:
-            return [[f"--torch-backend={backend}"], []]
+            return [["--torch-backend=auto"], []]
         if "://" not in source:
             links = (self._root / source).as_uri(), self._variables.get("UV_FIND_LINKS")
             self._variables["UV_FIND_LINKS"] = ",".join(filter(None, links))
             return [[]]
-        # An index for an old driver lacks new releases, so the default index would win unless torch is pinned first.
+        # The given index may lack new releases, so the default index would win unless torch is pinned first.
         wanted, pin = folder / "torch.in", folder / "torch.txt"
         wanted.write_text("torch", encoding="utf-8")
         pin.write_text("\n".join(plan["preferences"]), encoding="utf-8")
@@ -683,15 +689,14 @@ class SetupSession:
     def _install(self, request: Any) -> Any:
         """Install unless an earlier session has. The result is not done if the launcher must first send uv."""
         plan, drivers = request["plan"], sorted({line.rpartition(",")[2] for line in self._gpus})
-        backend = torch_backend(drivers)
-        folder = (
-            self.root / "envs" / digest(plan, platform.machine(), platform.libc_ver(), sys.version, drivers, backend)
-        )
+        if request["wants_gpus"] and drivers and not (plan["torch_source"] or plan["interpreter"] or are_gpus_hidden()):
+            check_gpus(drivers)
+        folder = self.root / "envs" / digest(plan, platform.machine(), platform.libc_ver(), sys.version, drivers)
         use_environment(folder)
         tree, ready, given = self.root / request["tree"], folder / "ready", os.path.expanduser(plan["interpreter"])
         self._python = (shutil.which(given) or given) if given else str(folder / "bin" / "python")
-        if given and not query(self._python, "-P", "-V"):
-            raise StepError(f"--host-python {given} is not a Python 3.11 or newer there. Correct it, or leave it out.")
+        if given and query(self._python, "-c", IS_SUPPORTED) != "True":
+            raise StepError(f"--host-python {given} is not a Python 3.15 or newer there. Correct it, or leave it out.")
         directory = self.root / request["directory"]
         directory.mkdir(parents=True, exist_ok=True)
         os.chdir(directory)
@@ -708,7 +713,7 @@ class SetupSession:
                     with zipfile.ZipFile(self.root / plan["wheel"]) as archive:
                         archive.extractall(folder)
                 elif installer.find_uv(request["uv"]):
-                    installer.install(folder, plan, backend, tree)
+                    installer.install(folder, plan, tree)
                 else:
                     return {"is_done": False}
                 ready.touch()
@@ -736,8 +741,8 @@ class SetupSession:
         """Count the GPUs that torch can use, and run a kernel on each kind."""
         if request["gpus"]:
             os.environ["CUDA_VISIBLE_DEVICES"] = request["gpus"]
-        is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
-        if not request["wants_gpus"] or is_hidden or not (self._gpus or any(map(os.path.exists, GPU_DRIVER_FILES))):
+        has_driver = self._gpus or any(map(os.path.exists, GPU_DRIVER_FILES))
+        if not request["wants_gpus"] or are_gpus_hidden() or not has_driver:
             return {"num_gpus": 0}
         _, output = Installer(self.root).run("checking the GPUs", [self._python, "-P", "-c", PROBE])
         count = int((re.findall(r"^gpus: (\d+)$", output, re.MULTILINE) or [0])[0])
@@ -748,10 +753,7 @@ class SetupSession:
                 "choose a build for this driver with --torch-source, or pass --device cpu."
             )
         for cause in re.findall(r"^no kernels: (.*)$", output, re.MULTILINE):
-            raise StepError(
-                f"{cause}. Choose a build for this card with --torch-source, such as CUDA 12.6 for a V100 or P100, or "
-                "leave the card out."
-            )
+            raise StepError(f"{cause}. Leave the card out, or choose a build for it with --torch-source.")
         return {"num_gpus": count}
 
 

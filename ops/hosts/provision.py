@@ -32,7 +32,7 @@ class Installation:
     wheel: str
     extras: str
     python: str
-    """Preferred version, such as 3.12."""
+    """The launcher's version, such as 3.15."""
     preferences: Sequence[str] = ()
     """Versions to use where they exist for the host."""
     requirements: Sequence[str] = ()
@@ -120,7 +120,9 @@ class Provisioner:
 
         def install(uv: str) -> bool:
             plan, directory = asdict(self._plan.installation), f"{tree}/{remote_name(self._plan.directory)}"
-            connection.request("install", plan=plan, tree=tree, directory=directory, uv=uv)
+            connection.request(
+                "install", plan=plan, tree=tree, directory=directory, uv=uv, wants_gpus=self._plan.wants_gpus
+            )
             return connection.reply(SetupDone, on_step).is_done
 
         if install(""):

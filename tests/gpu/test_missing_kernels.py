@@ -27,7 +27,9 @@ def fail_with(monkeypatch, error):
 def test_choosing_the_device_names_the_card_and_the_build(name, emulator, monkeypatch):
     emulator.configure(capability="7.0")
     fail_with(monkeypatch, RuntimeError(NO_KERNEL))
-    with pytest.raises(ConfigError, match=r"torch \S+ has no kernels for cuda:0, .* capability 7\.0\. .*CUDA 12\.6"):
+    with pytest.raises(
+        ConfigError, match=r"torch \S+ has no kernels for cuda:0, .* capability 7\.0\. Use a newer card"
+    ):
         choose_device(name)
 
 

@@ -24,7 +24,7 @@ from support.servers import find_program
 from support.wait import WAIT_SECONDS, until
 
 PINNED = "pip install -c constraints.txt"
-NEWEST_PYTHON = "3.15"
+PYTHON = "3.15"
 TINY_GPT = "--workers=1 --tokens=5k --task.layers=1 --task.width=16 --no-evaluator"
 
 
@@ -71,9 +71,9 @@ def demo(clone):
     clone.train(f"{TINY_GPT} --dashboard")
 
 
-def older_driver(clone):
+def other_build(clone):
     clone.run(f"{PINNED} '.[train]'")
-    assert "+cu126" in clone.run("pip freeze")
+    assert "+cpu" in clone.run("pip freeze")
     clone.train(TINY_GPT)
 
 
@@ -148,7 +148,7 @@ def torchtitan(clone):
 JOBS = {
     "make install": demo,
     "make install TORCH_SOURCE=https://download.pytorch.org/whl/cpu": demo,
-    "pip install torch==2.13.0 --index-url https://download.pytorch.org/whl/cu126": older_driver,
+    "pip install torch==2.16.0 --index-url https://download.pytorch.org/whl/cpu": other_build,
     f"{PINNED} -e '.[hf]'": fine_tune,
     f"{PINNED} -e '.[bitsandbytes]'": four_bits,
     "pip install -e '.[train]'": own_loop,
@@ -157,7 +157,7 @@ JOBS = {
     f"{PINNED} -e '.[dashboard]'": dashboard,
     f"{PINNED} -e '.[tensorboard,wandb]'": exporters,
     f"{PINNED} -e '.[cluster]'": cluster,
-    "pip install -e '.[train]' 'torch==2.14.*' 'tokenizers<1' torchtitan==0.3.0": torchtitan,
+    "pip install -e '.[train]' 'tokenizers<1' torchtitan==0.3.0": torchtitan,
 }
 
 
@@ -183,27 +183,12 @@ def test_a_command_installs_what_the_job_of_its_page_needs(tmp_path, request, co
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(1800)
-def test_a_callbacks_command_keeps_an_older_torch_and_its_torchvision(tmp_path, request):
-    clone = Clone(tmp_path / "isles", request)
-    [command] = [command for command, job in JOBS.items() if job is trl]
-    try:
-        venv.create(clone.folder / ".venv", symlinks=True, with_pip=True)
-        clone.run("pip install torch==2.11.0 torchvision==0.26.0")
-        clone.run(command)
-        assert clone.run("python -c 'import torch, torchvision; print(torch.__version__)'").startswith("2.11.0")
-        trl(clone)
-    finally:
-        shutil.rmtree(clone.folder / ".venv", ignore_errors=True)
-
-
-@pytest.mark.soak
 @pytest.mark.timeout(7200)
-def test_the_readmes_commands_pass_for_an_ordinary_user_on_the_newest_python():
+def test_the_readmes_commands_pass_for_an_ordinary_user():
     with tempfile.TemporaryDirectory(dir="/var/tmp") as home:  # only root could enter root's tmp_path
         clone, python = Path(home, "my projects/isles"), f"{home}/python"
         subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", ROOT, clone], check=True)
-        conda = ["--yes", "--quiet", "--override-channels", "--channel=conda-forge", f"python={NEWEST_PYTHON}"]
+        conda = ["--yes", "--quiet", "--override-channels", "--channel=conda-forge", f"python={PYTHON}"]
         subprocess.run([find_program("micromamba"), "create", f"--prefix={python}", *conda], check=True)
         passed = ("PIP_", "SSL_", "TORCH_SOURCE", "TEST_TIME_SCALE")
         environment = {name: value for name, value in os.environ.items() if name.startswith(passed)}
@@ -215,6 +200,6 @@ def test_the_readmes_commands_pass_for_an_ordinary_user_on_the_newest_python():
             for path in (Path(home), clone.parent, clone, *clone.rglob("*")):
                 os.lchown(path, user.pw_uid, user.pw_gid)
         subprocess.run(["make", "demo"], check=True, **options)
-        assert (clone / f".venv/lib/python{NEWEST_PYTHON}").is_dir()
+        assert (clone / f".venv/lib/python{PYTHON}").is_dir()
         assert json.loads((clone / "runs/demo/summary.json").read_text())["status"] == "finished"
         subprocess.run(["make", "test"], check=True, **options)

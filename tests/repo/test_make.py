@@ -38,7 +38,7 @@ def check(root, monkeypatch, capsys, nvidia_smi):
     monkeypatch.syspath_prepend(root / "scripts")
     from check_platform import main
 
-    def run(python=(3, 11, 2), is_free_threaded=False, **answers):
+    def run(python=(3, 15, 0), is_free_threaded=False, **answers):
         with monkeypatch.context() as patch:
             for name, answer in (LINUX | answers | {"python_version": ".".join(map(str, python))}).items():
                 patch.setattr(platform, name, lambda answer=answer: answer)
@@ -59,7 +59,7 @@ def check(root, monkeypatch, capsys, nvidia_smi):
 @pytest.mark.parametrize(
     ("machine", "named"),
     [
-        ({"python": (3, 10, 12)}, "CPython 3.10.12"),
+        ({"python": (3, 14, 2)}, "CPython 3.14.2"),
         ({"python": (3, 16, 0)}, "CPython 3.16.0"),
         ({"python_implementation": "PyPy"}, "PyPy"),
         ({"is_free_threaded": True}, "free-threaded"),
@@ -75,7 +75,7 @@ def check(root, monkeypatch, capsys, nvidia_smi):
 def test_a_machine_without_wheels_is_named_beside_the_supported_ones(check, machine, named):
     failure, _, supported = check(**machine).partition("\n")
     assert named in failure
-    assert all(text in supported for text in ("3.11 to 3.15", "glibc 2.28", "macOS 14"))
+    assert all(text in supported for text in ("CPython 3.15", "glibc 2.28", "macOS 14"))
 
 
 @pytest.mark.parametrize(
@@ -95,42 +95,33 @@ def test_a_chosen_build_of_torch_gets_no_advice(check, monkeypatch, nvidia_smi):
 
 
 @pytest.mark.parametrize(
-    ("driver", "capabilities", "start", "build"),
+    ("driver", "capabilities", "start"),
     [
-        ("535.183.01", "8.0 9.0", "NVIDIA driver 535 is too old", "cu126"),
-        ("580.65.06", "7.0", "A GPU of compute capability 7.0", "cu126"),
-        ("470.256.02", "", "NVIDIA driver 470 is too old", "cpu"),
-        ("576.88", "12.0", "NVIDIA driver 576 is too old", "cu129"),
-        ("570.172.08", "8.6 10.0", "NVIDIA driver 570 is too old", "cu129"),
-        ("580.65.06", "7.5", "The first installation", "cpu"),
-        ("580.65.06", "6.1 12.0", "The first installation", "cpu"),
+        ("535.183.01", "8.0 9.0", "NVIDIA driver 535 is too old"),
+        ("470.256.02", "", "NVIDIA driver 470 is too old"),
+        ("576.88", "12.0", "NVIDIA driver 576 is too old"),
+        ("580.65.06", "7.0", "A GPU of compute capability 7.0"),
+        ("535.183.01", "7.0", "A GPU of compute capability 7.0"),  # a new driver would not help
+        ("580.65.06", "7.5", "The first installation"),
+        ("580.65.06", "6.1 12.0", "The first installation"),
     ],
 )
-def test_an_old_driver_or_card_gets_a_build_that_works(check, nvidia_smi, driver, capabilities, start, build):
+def test_an_old_driver_or_card_is_named_and_offered_the_cpu(check, nvidia_smi, driver, capabilities, start):
     nvidia_smi(driver, capabilities)
     text = check().strip()
     assert text.startswith(start)
-    assert text.endswith(f"export TORCH_SOURCE=https://download.pytorch.org/whl/{build}")
-    assert "PYTHON=" not in text
-    assert ("PYTHON=" in check(python=(3, 15, 0))) == (build != "cpu")
+    assert text.endswith("export TORCH_SOURCE=https://download.pytorch.org/whl/cpu")
 
 
-def test_the_guide_names_each_build_for_the_pinned_torch(check, root):
-    from check_platform import AMD_BUILD, BLACKWELL_BUILD, INDEXES, LEGACY_BUILD
+def test_the_guide_make_and_ssh_hosts_agree_on_what_the_pinned_torch_needs(check, root):
+    from check_platform import CAPABILITY_MIN, DRIVER_MIN
 
     guide = (root / "docs/guides/gpus.md").read_text()
     pin = re.search(r"(?m)^torch==(\d+\.\d+)", (root / "constraints.txt").read_text())[1]
     assert f"For torch {pin} " in guide, "look up which builds this release has"
-    assert all(f"`{INDEXES}/{build}`" in guide for build in (AMD_BUILD, BLACKWELL_BUILD, LEGACY_BUILD))
-    assert re.search(f"AMD GPU.*\n  export TORCH_SOURCE={INDEXES}/{AMD_BUILD}\n", check())
-
-
-def test_make_and_ssh_hosts_agree_on_the_legacy_build(check):
-    import check_platform
-
-    assert check_platform.LEGACY_BUILD == bootstrap.LEGACY_BACKEND
-    for name in ("CAPABILITY_MIN", "LEGACY_DRIVER_MIN", "LEGACY_CAPABILITY_MAX"):
-        assert getattr(check_platform, name) == getattr(bootstrap, name)
+    assert f"| {DRIVER_MIN} or newer | Turing ({CAPABILITY_MIN})" in guide
+    assert (DRIVER_MIN, CAPABILITY_MIN) == (bootstrap.DRIVER_MIN, bootstrap.CAPABILITY_MIN)
+    assert re.search("AMD GPU.*docs/guides/gpus.md", check())
 
 
 @pytest.fixture
@@ -216,9 +207,9 @@ def test_an_old_driver_stops_make_before_the_download_and_its_advice_works(insta
     nvidia_smi("550.54.15", "8.0")
     calls, errors = install()
     assert calls == ["--python .venv/bin/python install pip"]
-    calls, errors = install(re.search(r"export (TORCH_SOURCE=.*)", errors)[1])  # 3.15 also gets `export PYTHON`
+    calls, errors = install(re.search(r"export (TORCH_SOURCE=.*)", errors)[1])
     assert not errors
-    assert "/cu126 --no-compile -e " in calls[-1]
+    assert "/cpu --no-compile -e " in calls[-1]
 
 
 def test_a_larger_installation_serves_the_smaller_ones(install, tmp_path):
@@ -243,11 +234,11 @@ def test_only_a_changed_source_that_has_torch_replaces_it(install, tmp_path):
 
 @pytest.mark.parametrize(
     ("source", "is_kept"),
-    [("https://example.com/cpu/", True), (".", True), ("https://example.com/cu126", False), ("scripts", False)],
+    [("https://example.com/cpu/", True), (".", True), ("https://example.com/cu132", False), ("scripts", False)],
 )
 def test_an_environment_without_a_recorded_source_keeps_the_right_build(install, tmp_path, source, is_kept):
     install()
-    (tmp_path / ".venv/torch.egg-info").write_text("Name: torch\nVersion: 2.13.0+cpu\n")
-    (tmp_path / "torch-2.13.0+cpu-py3-none-any.whl").touch()
+    (tmp_path / ".venv/torch.egg-info").write_text("Name: torch\nVersion: 2.16.0+cpu\n")
+    (tmp_path / "torch-2.16.0+cpu-py3-none-any.whl").touch()
     calls, errors = install(f"TORCH_SOURCE={source}")
     assert (not calls, errors) == (is_kept, "")

@@ -1,7 +1,6 @@
 """The SkyPilot task, checked by SkyPilot's own schemas without a network."""
 
 import json
-import re
 import subprocess
 import sys
 
@@ -38,10 +37,14 @@ def test_the_task_matches_the_schemas(task, machines, start, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("driver", "capability", "builds"),
-    [("580.65", "8.9", []), ("535.21", "7.0", ["cu126"]), ("570.17", "12.0", ["cu129"]), ("470.25", "3.7", None)],
+    ("driver", "capability", "failure"),
+    [
+        ("580.65", "8.9", ""),
+        ("580.65", "7.0", "capability 7.0 is too old"),
+        ("570.17", "12.0", "driver 570 is too old"),
+    ],
 )
-def test_the_card_and_its_driver_choose_the_build_of_torch(task, deploy, start, tmp_path, driver, capability, builds):
+def test_an_old_card_or_driver_stops_the_setup(task, deploy, start, tmp_path, driver, capability, failure):
     programs = {
         "bin/nvidia-smi": f'case "$1" in *=driver_version) echo {driver};; *) echo {capability};; esac',
         "bin/pip": "",
@@ -53,9 +56,9 @@ def test_the_card_and_its_driver_choose_the_build_of_torch(task, deploy, start, 
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
     (tmp_path / "scripts").symlink_to(deploy.parent / "scripts")
-    output = start("bash", "-c", task["setup"]).finish(1 if builds is None else 0)
-    assert ("driver 470 is too old" if builds is None else "uv pip install") in output
-    assert re.findall(r"--torch-backend=(\S*)", output) == (builds or [])
+    output = start("bash", "-c", task["setup"]).finish(1 if failure else 0)
+    assert failure in output
+    assert ("uv pip install" in output) == (not failure)
 
 
 def test_the_secret_becomes_a_private_file(task, start, tmp_path):

@@ -122,7 +122,7 @@ def check_kernels(device: torch.device) -> None:
         major, minor = torch.cuda.get_device_capability(device)
         raise ConfigError(
             f"torch {torch.__version__} has no kernels for {device}, a {torch.cuda.get_device_name(device)} of compute "
-            f"capability {major}.{minor}. Install a build of torch for this card, such as CUDA 12.6 for a V100 or P100."
+            f"capability {major}.{minor}. Use a newer card, or install a build of torch for this one."
         ) from error
 
 

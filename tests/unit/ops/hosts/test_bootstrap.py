@@ -30,10 +30,10 @@ def copy_files(connection, uploads, patterns, on_progress):
     send_files(connection, find_missing(connection, uploads, patterns, on_progress), on_progress)
 
 
-def install(host, failing="never", error="no luck", tree="runs/a/tree", **changes):
+def install(host, failing="never", error="no luck", tree="runs/a/tree", wants_gpus=True, **changes):
     host.add_program("uv", UV.format(failing=failing, error=error, python=sys.executable))
-    connection, plan = host.open(), Installation("wheels/isles.whl", "hf", "3.12", ["peft==1.0"], **changes)
-    connection.request("install", plan=asdict(plan), tree=tree, directory="files", uv="")
+    connection, plan = host.open(), Installation("wheels/isles.whl", "hf", "3.15", ["peft==1.0"], **changes)
+    connection.request("install", plan=asdict(plan), tree=tree, directory="files", uv="", wants_gpus=wants_gpus)
     assert connection.reply(SetupDone).is_done
     return connection
 
@@ -160,7 +160,7 @@ def test_an_environment_goes_once_no_session_and_no_other_host_uses_it(fake_host
 
 def test_a_host_with_a_new_driver_counts_as_being_set_up_again(fake_host):
     fake_host.add_program("uv", UV.format(failing="never", error="", python=sys.executable))
-    wheel, installation = FileUpload.of_wheel("isles.whl", b""), Installation("wheels/isles.whl", "hf", "3.12")
+    wheel, installation = FileUpload.of_wheel("isles.whl", b""), Installation("wheels/isles.whl", "hf", "3.15")
     plan = HostPlan("", wheel, installation, [], "/", range(0), False, "", "runs/r", "", None)
     provisioner, found = Provisioner(plan, lambda _: None), []
     for driver in ("570.1", "570.1", "580.2"):
@@ -173,37 +173,54 @@ def test_a_host_with_a_new_driver_counts_as_being_set_up_again(fake_host):
 
 def test_python_is_fetched_only_if_the_host_has_none_and_torch_falls_back_to_the_index(fake_host):
     install(fake_host, failing="*no-python-downloads*|*torch-backend*")
-    pythons = [call.partition(" --python ")[2].partition(" index")[0] for call in calls(fake_host)[:3]]
-    assert pythons == ["3.12 --no-python-downloads", ">=3.11 --no-python-downloads", "3.12"]
-    assert ["torch-backend" in call for call in calls(fake_host)[3:]] == [True, False, False]
+    pythons = [call.partition(" --python ")[2].partition(" index")[0] for call in calls(fake_host)[:2]]
+    assert pythons == ["3.15 --no-python-downloads", "3.15"]
+    assert ["torch-backend" in call for call in calls(fake_host)[2:]] == [True, False, False]
+
+
+def add_gpus(host, driver, capabilities):
+    answers = f"*compute_cap*) set -f; printf '%s\\n' {capabilities};; *) echo GPU, {driver};;"
+    host.add_program("nvidia-smi", f'case "$*" in {answers} esac')
 
 
 @pytest.mark.parametrize(
-    ("driver", "capabilities", "backend"),
+    ("driver", "capabilities", "failure"),
     [
-        ("580.95.05", "7.0 7.0", "cu126"),
-        ("535.1", "6.1 9.0", "cu126"),
-        ("580.95.05", "7.5", "auto"),
-        ("580.95.05", "6.1 12.0", "auto"),  # CUDA 12.6 has no kernels for the second card
-        ("515.1", "7.0", "auto"),
-        ("580.95.05", "[N/A]", "auto"),
+        ("580.95.05", "7.0 7.0", r"capability 7\.0 is too old"),
+        ("570.1", "12.0", "driver 570 is too old.* 580 or newer"),
     ],
 )
-def test_an_old_card_gets_a_torch_with_kernels_for_it(fake_host, driver, capabilities, backend):
-    answers = f"*compute_cap*) set -f; printf '%s\\n' {capabilities};; *) echo GPU, {driver};;"
-    fake_host.add_program("nvidia-smi", f'case "$*" in {answers} esac')
+def test_an_old_card_or_driver_is_refused_before_the_download(fake_host, driver, capabilities, failure):
+    add_gpus(fake_host, driver, capabilities)
+    with pytest.raises(SetupError, match=f"{failure}.*--device cpu"):
+        install(fake_host)
+    assert not (fake_host.home / "calls").exists()
+    install(fake_host, wants_gpus=False)
+    install(fake_host, torch_source="file:///torch")
+
+
+@pytest.mark.parametrize("capabilities", ["7.5", "6.1 12.0", "[N/A]"])
+def test_a_host_that_may_have_a_usable_card_gets_torch(fake_host, capabilities):
+    add_gpus(fake_host, "580.95.05", capabilities)
     install(fake_host)
-    assert f"--torch-backend={backend} " in calls(fake_host)[-1]
+    assert "--torch-backend=auto " in calls(fake_host)[-1]
+
+
+def test_an_old_host_python_is_refused(fake_host):
+    program = "import sys; sys.version_info = (3, 14); exec(sys.argv[2])"
+    fake_host.add_program("old-python", f'exec "{sys.executable}" -c "{program}" "$@"')
+    with pytest.raises(SetupError, match=r"old-python is not a Python 3\.15 or newer"):
+        install(fake_host, interpreter="old-python")
 
 
 def test_a_torch_without_kernels_for_the_card_is_named(fake_host):
     fake_host.add_program("nvidia-smi", "echo Tesla V100, 580.1")
     connection = install(fake_host)
     [python] = fake_host.root.glob("envs/*/bin/python")
-    fake_host.add_program("torch", "echo gpus: 1; echo no kernels: torch 2.13 has no kernels for the Tesla V100")
+    fake_host.add_program("torch", "echo gpus: 1; echo no kernels: torch 2.16 has no kernels for the Tesla V100")
     (fake_host.programs / "torch").replace(python)
     connection.request("probe", gpus="", wants_gpus=True)
-    with pytest.raises(SetupError, match=r"torch 2\.13 has no kernels for the Tesla V100\. .*--torch-source"):
+    with pytest.raises(SetupError, match=r"torch 2\.16 has no kernels for the Tesla V100\. .*--torch-source"):
         connection.reply(Environment)
 
 
@@ -276,7 +293,7 @@ def test_a_failed_installation_is_explained_and_tried_again(fake_host, error, sh
 
 @pytest.mark.parametrize("usable", [0, 2])
 def test_gpus_count_only_if_torch_can_use_them(fake_host, usable):
-    fake_host.add_program("nvidia-smi", "echo 'Tesla T4, 470.1'; echo 'Tesla T4, 470.1'")
+    fake_host.add_program("nvidia-smi", "echo 'Tesla T4, 580.1'; echo 'Tesla T4, 580.1'")
     assert fake_host.log_in().description.endswith(", 2 x Tesla T4")
     connection = install(fake_host)
     [python] = fake_host.root.glob("envs/*/bin/python")
@@ -286,7 +303,7 @@ def test_gpus_count_only_if_torch_can_use_them(fake_host, usable):
     if usable:
         assert connection.reply(Environment).num_gpus == 2
     else:
-        with pytest.raises(SetupError, match=r"\(Tesla T4, 470.1\): driver too old for 0,1.*--torch-source"):
+        with pytest.raises(SetupError, match=r"\(Tesla T4, 580.1\): driver too old for 0,1.*--torch-source"):
             connection.reply(Environment)
 
 
