@@ -6,7 +6,7 @@
 # TORCH_SOURCE is the Makefile's: the address of a package index with another build of torch, or a folder of wheels
 # (`wheels` is the folder of that name beside this file; an absolute path is a folder of the base image). Without it
 # pip's own settings decide, and a plain package index brings 5 GB of CUDA 13; see docs/guides/gpus.md.
-ARG PYTHON_IMAGE=python:3.12-slim
+ARG PYTHON_IMAGE=python:3.15-slim
 
 FROM ${PYTHON_IMAGE} AS python
 ENV PATH=/srv/isles/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1

@@ -9,7 +9,7 @@ name: isles-region
 x-build: &build
   context: .
   args:
-    PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.12-slim}
+    PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.15-slim}
     TORCH_SOURCE: ${TORCH_SOURCE:-}
 
 services:

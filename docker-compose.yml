@@ -22,7 +22,7 @@
 name: isles
 
 x-build-args: &build-args
-  PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.12-slim}
+  PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.15-slim}
   TORCH_SOURCE: ${TORCH_SOURCE:-}
 
 x-entrypoint: &entrypoint [python, -P, -m, isles.ops.compose.container, isles]

@@ -2,7 +2,7 @@ name: Newest releases
 
 # CI tests the pins of constraints.txt. This tests what a plain `pip install` would bring, and goes past the caps of the
 # `hf` extra, so that a breaking release is known before the pins and caps are raised. It also runs the README's two
-# commands on the Pythons after 3.11, and the demo on Arm and macOS.
+# commands as a new user, and the demo on Arm and macOS.
 on:
   schedule:
     - cron: "17 4 * * 1"
@@ -13,13 +13,9 @@ permissions:
 
 jobs:
   readme: # as a new user: not root, in a path with a space, with PyPI's build of torch
-    name: make demo and make test on Python ${{ matrix.python }}
+    name: make demo and make test
     runs-on: ubuntu-24.04
     timeout-minutes: 75
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.12", "3.13", "3.14", "3.15"]
     defaults:
       run:
         working-directory: my projects/isles
@@ -33,7 +29,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: my projects/isles/.python-version
       - run: make demo
       - run: make test
 
@@ -51,7 +47,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: make demo
         env:
           TORCH_SOURCE: https://download.pytorch.org/whl/cpu
@@ -65,17 +61,15 @@ jobs:
       matrix:
         include:
           - name: newest torch
-            python: "3.15"
             torch: torch
             tests: >-
               tests/unit/workers tests/integration/learner tests/integration/distributed tests/integration/parallel
               tests/integration/test_fine_tuning.py
           - name: emulated GPUs, which need the pinned torch
-            python: "3.11"
             torch: --constraint constraints.txt torch
             tests: tests/gpu
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size 2g
     env:
       OMP_NUM_THREADS: 1

@@ -34,7 +34,7 @@ jobs:
           - name: faults, fuzzing and releases
             tests: tests --ignore=tests/integration --ignore=tests/unit
     container:
-      image: python:3.11-bookworm # .ci/install-programs needs Debian
+      image: python:3.15-bookworm # .ci/install-programs needs Debian
       options: --privileged --init --shm-size 2g # tests create network namespaces, and count leftover processes
     env:
       OMP_NUM_THREADS: 1
@@ -49,11 +49,10 @@ jobs:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Install
-        run: | # the quality benchmark's ceilings hold for the text of Debian's standard library
-          .ci/install-debian python3-dev python3-venv
+        run: |
           .ci/install-programs
           .ci/install-soak-programs
-          make setup PYTHON=/usr/bin/python3
+          make setup
       - name: Test
         run: PATH="$PATH:$PWD/.tools/bin:$PWD/.soak-tools/bin" .venv/bin/pytest -m soak --timeout 3600 ${{ matrix.tests }}
   engine: # outside a container, since it mounts its folders into the runner's Docker engine
@@ -67,5 +66,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: make setup PYTHON=/usr/bin/python3
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - run: make setup
       - run: .venv/bin/pytest -m soak tests/integration/deploy/test_real_engine.py

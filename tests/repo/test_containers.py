@@ -41,7 +41,7 @@ def test_dockerfile_needs_no_buildkit(dockerfile: str) -> None:
 
 
 def test_the_base_image_can_be_chosen(dockerfile: str) -> None:
-    assert "ARG PYTHON_IMAGE=python:3.12-slim\n" in dockerfile
+    assert "ARG PYTHON_IMAGE=python:3.15-slim\n" in dockerfile
 
 
 def test_only_the_training_image_is_built_from_the_training_requirements(dockerfile: str) -> None:
