@@ -46,7 +46,7 @@ def _checks(folder: Path, device: torch.device) -> Iterator[tuple[str, Callable[
         name = precision if precision == "fp32" else f"{precision} autocast"
         yield name, partial(check_steps, name, settings, device, precision)
     # With rank 64, the adapters are large enough for 8-bit state.
-    low_bit = settings | {"load_in_4bit": True, "optimizer": "adamw_8bit", "lora_rank": 64, "learning_rate": 0.002}
+    low_bit = dict(settings, load_in_4bit=True, optimizer="adamw_8bit", lora_rank=64, learning_rate=0.002)
     check_4bit = partial(check_steps, "4-bit", low_bit, device, precisions[0] if device.type == "cuda" else "fp32")
     yield "4-bit", check_4bit if find_spec("bitsandbytes") else partial(_missing, "4-bit", "bitsandbytes")
     yield "restart", partial(check_restart, folder, settings, device)

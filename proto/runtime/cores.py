@@ -17,7 +17,7 @@ def available_cores() -> int:
 
 def visible_cores() -> int:
     """Return the number of cores in the affinity mask, which a CPU limit leaves whole."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def has_thread_variable() -> bool:

@@ -12,5 +12,5 @@ if __name__ == "sitecustomize":
             import sitecustomize  # type: ignore[import-not-found]  # noqa: F401
     finally:
         sys.modules.setdefault(__name__, own)
-        if sys.version_info >= (3, 11) and find_spec("isles"):
+        if sys.version_info >= (3, 15) and find_spec("isles"):
             import isles  # noqa: F401

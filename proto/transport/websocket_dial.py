@@ -77,7 +77,7 @@ async def open_websocket(options: WebSocketOptions, channel: Channel, timeout_se
         made.append(ClientEnd(*arguments, **keywords))
         return made[0]
 
-    keywords = connection_options() | {"create_connection": create_connection}
+    keywords: dict[str, Any] = connection_options() | {"create_connection": create_connection}
     if address.is_secure:
         keywords["ssl"] = options.tls
     if proxy is not None and proxy.scheme == "https":

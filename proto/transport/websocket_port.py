@@ -177,7 +177,7 @@ class WebSocketPort:
     # ---------------------------------------------------------------------------------------------------------- serving
 
     async def _serve(self) -> None:
-        options = connection_options() | {"create_connection": partial(_Connection, self)}
+        options: dict[str, Any] = connection_options() | {"create_connection": partial(_Connection, self)}
         server = await serve(
             self._carry,
             sock=self._listener,

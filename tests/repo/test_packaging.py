@@ -86,7 +86,7 @@ def test_indirect_requirements_are_pinned(root):
     pins = {(canonicalize_name(name), version) for name, version in found}
     installed = {canonicalize_name(one.name): one for one in distributions()}
     [extras] = re.findall(r"-e '\.\[(.*,dev)\]'", (root / "Makefile").read_text())
-    machine = {"sys_platform": "linux", "platform_system": "Linux", "python_version": "3.11"}
+    machine = {"sys_platform": "linux", "platform_system": "Linux"}
     waiting, seen = {("isles", extra) for extra in extras.split(",")}, set()
     while waiting := waiting - seen:
         name, extra = waiting.pop()

@@ -176,8 +176,7 @@ SHARED_SCHEMA, SHARED_BLOBS = "released-run", "s3://runs/released"
 def extract(packed, folder):
     """Extract the bytes of a tar archive from this repository into `folder`."""
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python has filters from 3.11.4 on
-        archive.extractall(folder)
+        archive.extractall(folder, filter="tar")
 
 
 def check_out(commit, folder):

@@ -23,8 +23,7 @@ COSTLY_FILE = re.compile(r"^pytestmark = (\[[\s\w.,]*)?pytest\.mark\.(long|soak)
 
 def count_processes():
     """Return one more than there are cores, because many tests wait."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return min(cores + 1, PROCESSES_MAX)
+    return min(os.process_cpu_count() + 1, PROCESSES_MAX)
 
 
 def timeout_seconds(item):

@@ -18,7 +18,6 @@ from torch.distributed.fsdp import FSDPModule
 from wait import until
 
 WORKER = os.environ.get("ISLES_WORKER__ID", "alone")
-IS_OLD_TORCH = torch.__version__ < "2.14"
 
 
 def work_around_missing_gpu():
@@ -43,20 +42,6 @@ def work_around_missing_gpu():
     from torchtitan.models.common.attention import ScaledDotProductAttention
 
     llama3.get_attention_config = lambda _: ScaledDotProductAttention.Config()  # FlexAttention has no CPU backward
-
-
-def work_around_torch_2_13():
-    """Add the two interfaces of later torch releases that torchtitan 0.3.0 calls."""
-    from torch.distributed.pipelining.schedules import PipelineScheduleMulti
-
-    distributed.set_timeout = distributed.distributed_c10d._set_pg_timeout
-    step = PipelineScheduleMulti.step
-
-    def step_on_microbatches(schedule, arg_mbs, kwarg_mbs, target_mbs, **options):
-        schedule._split_inputs = lambda *_: (arg_mbs, kwarg_mbs)
-        return step(schedule, target=target_mbs and torch.cat(target_mbs), **options)
-
-    PipelineScheduleMulti.step = step_on_microbatches
 
 
 def tiny():
@@ -84,8 +69,6 @@ def tiny():
     config.checkpoint.enable = config.validator.enable = True
     config.checkpoint.interval, config.validator.freq, config.debug.seed = 50, 100, 1
     config.activation_checkpoint = None  # for speed
-    if IS_OLD_TORCH:  # its FSDP2 refuses the parameters of the default backend
-        config.parallelism.spmd_backend = "partial_dtensor"
     return config
 
 
@@ -121,7 +104,5 @@ def record_steps():
 
 if __name__ == "__main__":
     work_around_missing_gpu()
-    if IS_OLD_TORCH:
-        work_around_torch_2_13()
     record_steps()
     sys.exit(importlib.import_module(sys.argv.pop(1)).main())

@@ -37,7 +37,7 @@ class RankDocuments:
     def __init__(self, data_rank: int, num_ranks: int) -> None:
         self._data_rank = data_rank
         self._num_ranks = num_ranks
-        self._group = distributed.new_group(backend="gloo")  # NCCL would wait for the GPU
+        self._group: Any = distributed.new_group(backend="gloo")  # NCCL would wait for the GPU
         self._num_dealt = 0
 
     def __iter__(self) -> Iterator[Any]:

@@ -45,7 +45,6 @@ GLOBALS: Final = {
     "register_load_hook": "torch.nn:Module._register_load_state_dict_pre_hook",
     "repeat_loader_pass": "torch.utils.data.dataloader:_BaseDataLoaderIter._reset",
     "set_allocator_settings": "torch._C:_accelerator_setAllocatorSettings",
-    "set_cuda_allocator_settings": "torch.cuda.memory:_set_allocator_settings",
     "set_dynamo_lru_cache": "torch._C:_dynamo.eval_frame._set_lru_cache",
     "set_tensor_data": "torch._C:TensorBase.data.__set__",
     "split_permutation": "torch.utils.data.dataset:randperm",
@@ -97,8 +96,6 @@ FALLBACKS: Final[dict[str, Any]] = {
     "duplicate_key": str,  # what releases without it compare
     "find_packed_sequence_indices": None,  # its replacement is never called, so each forward pass waits for the device
     "loader_worker_loop": object(),  # no process runs it, so a loader's workers keep their own signal handling
-    "set_allocator_settings": lambda text: __getattr__("set_cuda_allocator_settings")(text),  # noqa: PLW0108
-    "set_dynamo_lru_cache": lambda _: None,  # releases without it do not reorder compiled variants
     "split_permutation": None,  # its replacement is never called, so a split after the start differs between learners
 }
 
@@ -147,12 +144,8 @@ def member(library: str, path: str, owner: object) -> Any:
 
 
 def fsdp_groups_of(module: object) -> list[Any]:
-    """Return the parameter groups of a module that FSDP2 shards. Older releases have at most one."""
-    state = member("torch", "_get_fsdp_state", module)()
-    groups = vars(state).get("_fsdp_param_groups")
-    if groups is None:
-        groups = [member("torch", "_fsdp_param_group", state)]
-    return [group for group in groups if group is not None]
+    """Return the parameter groups of a module that FSDP2 shards."""
+    return list(member("torch", "_fsdp_param_groups", member("torch", "_get_fsdp_state", module)()))
 
 
 def replace(name: str, function: Callable[..., Any]) -> Callable[..., Any]:

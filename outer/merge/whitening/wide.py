@@ -90,7 +90,7 @@ def find_levelling(band: Vector, round_blocks: RoundBlocks = _round_blocks) -> L
     measured = run_tiles([partial(round_blocks, band, span, columns) for span in rows], band.size)
     squares = 0.0
     for _, block_squares in chain.from_iterable(measured):
-        squares += block_squares  # the built-in sum rounds differently from Python 3.12 on
+        squares += block_squares  # the built-in sum compensates, and would change the stored results
     if not squares < NORM_MAX * NORM_MAX:
         return None
     norm = math.sqrt(squares)

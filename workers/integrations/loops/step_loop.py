@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from isles.workers.integrations.loops.called_schedulers import Place
@@ -73,5 +73,6 @@ class StepLoop(RunLoop):
         """Yield one iteration of the shared loader."""
         assert self._loader is not None
         if self._rows is None or self.is_over:
-            return iter(self._loader.original)
+            original: Iterable[Any] = self._loader.original
+            return iter(original)
         return self._rows.batches(lambda: self.is_over)

@@ -58,7 +58,7 @@ def decay_factor(optimizer: Optimizer, group: Group) -> float | None:
         return (1 - float(group["dampening"])) / (1 - momentum) if 0 < momentum < 1 else 1.0
     if module in ADAPTIVE:
         return float(group.get("decoupled_weight_decay", False))
-    return 1.0 if module in DECOUPLED or module == "torch.optim.adamw" else None  # AdamW has its own step in torch 2.6
+    return 1.0 if module in DECOUPLED else None
 
 
 class _Watched:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import nullcontext
 from typing import Any, Final
 
 import numpy as np
@@ -33,8 +32,7 @@ def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
     groups = [(group, dict(group)) for group in optimizer.param_groups]
     states = {key: dict(state) for key, state in getattr(optimizer, "state", {}).items() if isinstance(state, dict)}
     try:
-        # torch 2.16 warns of its cast unless it is chosen. `_uncast` undoes it on every release.
-        with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
+        with torch.optim.preserve_state_dtype_on_load(False):  # `_uncast` undoes the cast; unchosen, torch warns of it
             optimizer.load_state_dict(saved)
     except ValueError as error:
         raise ConfigError(

@@ -111,7 +111,8 @@ def _sketch(tensor: torch.Tensor) -> bytes:
     with ThreadPoolExecutor(max(1, available_cores() // torch.get_num_threads()), "sketch") as threads:
         digests, in_bf16, in_fp16, norms, sums = zip(*threads.map(_sketch_chunk, chunks, count()), strict=True)
     digest = bytes.fromhex(digest_of("".join(digests).encode()))
-    return SKETCH.pack(digest, all(in_bf16), all(in_fp16), math.hypot(*norms), *sum(sums))
+    total: Any = sum(sums)
+    return SKETCH.pack(digest, all(in_bf16), all(in_fp16), math.hypot(*norms), *total)
 
 
 def _sketch_chunk(chunk: torch.Tensor, number: int) -> tuple[str, bool, bool, float, Any]:

@@ -45,7 +45,7 @@ def ranked(keys: Keys, purpose: str) -> NDArray[np.intp]:
 
     Each purpose has an independent order, and the copies of a row are scattered.
     """
-    order = np.argsort(keys, kind="stable")
+    order: NDArray[np.intp] = np.argsort(keys, kind="stable")
     keys = keys[order]
     copy_numbers = np.arange(1, len(keys) + 1) - np.searchsorted(keys, keys)
     ranks = (keys ^ np.uint64(row_key(purpose))) * MIXER ** copy_numbers.astype(np.uint64)

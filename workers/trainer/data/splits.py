@@ -216,7 +216,7 @@ def _hold_out(sources: Sequence[tuple[_Items, Classes | None]], rules: DataRules
             _, firsts, counts = np.unique(keys[candidates], return_index=True, return_counts=True)
             # A row that fills much of the data would be missed in training, and would be all that is validated.
             distinct = np.sort(candidates[firsts][counts <= max(held_out_size(len(keys)), np.median(counts))])
-            can_spare = (len(distinct) if classes is None else np.bincount(classes[distinct]).max()) >= DISTINCT_MIN
+            can_spare = int(len(distinct) if classes is None else np.bincount(classes[distinct]).max()) >= DISTINCT_MIN
             candidates = distinct if can_spare else candidates
         if rules.splits_by_content:
             candidates = candidates[ranked(keys[candidates], "split")]

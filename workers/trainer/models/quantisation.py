@@ -172,7 +172,7 @@ class StandIn4bit(nn.Linear):
 
     def forward(self, inputs: Tensor) -> Tensor:
         cast = inputs.to(compute_dtype(inputs.device))
-        outputs: Tensor = _DequantisedProduct.apply(cast, self)  # type: ignore[no-untyped-call]
+        outputs: Tensor = _DequantisedProduct.apply(cast, self)
         return outputs.to(inputs.dtype)
 
     def dequantised(self, like: Tensor) -> Tensor:

@@ -228,7 +228,7 @@ class InnerStep:
         parts += [WeightedBatch(parts[-1].batch, 0.0)] * num_missing
         if len(parts) > 1 and self._splitter.couples_examples(module):
             with torch.no_grad(), self._autocast():
-                return self._model.infer(partial(self._splitter.link, module, parts))
+                parts = self._model.infer(partial(self._splitter.link, module, parts))
         return parts
 
     def _backward(self, batches: list[Any], weights: list[float]) -> Tensor:

@@ -74,7 +74,7 @@ def skipping_repeats(blocks: Sequence[nn.Module], memory: TensorMemory) -> Itera
         key, before = (kind, shape), memory.bytes
         if key in kept and block is not last[kind]:
             trained = [one for one in block.parameters() if one.requires_grad]
-            return _Hold.apply(inputs[0], kept[key], *trained)  # type: ignore[no-untyped-call]
+            return _Hold.apply(inputs[0], kept[key], *trained)
         output = type(block).forward(block, *inputs, **options)
         runs[key] += 1
         if runs[key] == 2 and isinstance(output, Tensor) and output.shape == shape:

@@ -113,7 +113,7 @@ def test_closing_twice_is_harmless(pair: Pair) -> None:
 
 
 def test_close_works_when_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As at the end of the interpreter, from Python 3.12 on."""
+    """As at the end of the interpreter."""
 
     def refuse(_: threading.Thread) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")

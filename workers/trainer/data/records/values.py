@@ -158,6 +158,6 @@ def take(fields: dict[str, Any], *names: str, default: Any = None) -> Any:
 
 
 def common_prefix(*texts: str) -> str:
-    """Return the longest start that the texts share. Python 3.15 deprecates `os.path.commonprefix`."""
+    """Return the longest start that the texts share. `os.path.commonprefix` is deprecated."""
     first, last = min(texts), max(texts)
     return first[: next((index for index, letter in enumerate(first) if letter != last[index]), len(first))]

@@ -152,8 +152,7 @@ class ShardedModel(LocalModel):
             block.register_forward_pre_hook(partial(self._note_call, number))
         root: Any = _Root(module)
         fully_shard(root, mesh=mesh, mp_policy=policy)
-        if hasattr(root, "set_reduce_scatter_unused_params"):  # such as an expert without tokens on one rank
-            root.set_reduce_scatter_unused_params(True)
+        root.set_reduce_scatter_unused_params(True)  # such as an expert without tokens on one rank
         gc.collect()  # free the unsharded weights before the next rank loads its own
         return root
 

@@ -54,7 +54,7 @@ def drop_garbage():
     garbage.append(garbage)
 
 
-num_frozen = gc.get_freeze_count()  # Python 3.12 starts with some
+num_frozen = gc.get_freeze_count()  # Python may start with some
 held = [fake_device.Event()]
 print("control", exit_code(held.clear), flush=True)
 held = [pending_snapshot()]
