@@ -16,6 +16,7 @@ from isles.proto.run.record import FINGERPRINT_CHARACTERS_MAX, FINGERPRINTS_MAX
 from isles.workers.integrations.loaders import dataset_size
 from isles.workers.learner.comm.fingerprints import short_digest
 from isles.workers.learner.devices.random_state import generators_restored
+from isles.workers.learner.loader_signals import prefer_fork
 
 NUM_ROWS: Final = 32
 """Enough to show another split or order, even by binary labels alone. Runs store the digests, so this is fixed."""
@@ -89,7 +90,7 @@ def _read(loader: DataLoader[Any], num_readings: int) -> list[dict[str, str]]:
         timeout=loader.timeout,
     )
     with generators_restored():
-        return list(reader)
+        return list(prefer_fork(reader))
 
 
 def _digest_fields(rows: Any) -> dict[str, str]:

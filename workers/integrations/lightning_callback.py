@@ -26,11 +26,12 @@ from isles.workers.integrations.site_size import describe_site
 from isles.workers.integrations.staged_training import check_stages
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.fingerprints import find_tokenizer
-from isles.workers.learner.loader_signals import protect_loader_workers
+from isles.workers.learner.loader_signals import prefer_fork, protect_loader_workers
 from isles.workers.learner.loop.reshuffling import reshuffle, warn_of_fixed_order
 from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
 from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
 from isles.workers.learner.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
+from isles.workers.learner.shared_patch import SharedPatch
 
 STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
 """Matched exactly, because the DeepSpeed and XLA strategies are subclasses."""
@@ -42,6 +43,12 @@ CONFLICTING_CALLBACKS: Final = (
     callbacks.WeightAveraging,
 )
 """These change the size of a step, or the weights outside the optimizer."""
+
+_FORKING: Final = SharedPatch[object](
+    begin_loader_pass=lambda former, iterator, loader, *rest, **options: former(
+        iterator, prefer_fork(loader), *rest, **options
+    )
+)
 
 
 class IslesLightningCallback(Callback):  # type: ignore[misc]
@@ -92,6 +99,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         protect_loader_workers(self)  # Lightning starts the first workers before `on_train_start`
+        _FORKING.add(self)
         for saver in trainer.checkpoint_callbacks:
             if stage == "fit" and isinstance(saver, callbacks.ModelCheckpoint):
                 saver.setup(trainer, module, stage)  # resolves the default folder
@@ -188,6 +196,9 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         if self._signals is not None and self._signals.received:  # it came after the last step
             raise SIGTERMException
 
+    def teardown(self, trainer: Any, module: Any, stage: str) -> None:
+        _FORKING.remove(self)
+
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         if self._session is not None:
             # Lightning raises this between batches, but not at the same point on all ranks.
@@ -197,6 +208,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             number = self._session.stop_signal or (self._signals.received if self._signals else 0)
             if isinstance(exception, SIGTERMException) and number:  # it would exit with 0, as if it had finished
                 exception.code = signal_exit(number).code
+        _FORKING.remove(self)
 
     @property
     def _started(self) -> FrameworkSession:

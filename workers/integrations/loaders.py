@@ -13,6 +13,7 @@ from isles.proto.errors import UsageError
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.own_samplers import UnknownSamplerError, rule_for
 from isles.workers.learner import Learner
+from isles.workers.learner.loader_signals import prefer_fork
 from isles.workers.sampling.sampler import shuffled_index
 
 SAMPLE_EXAMPLES: Final = 256
@@ -93,7 +94,7 @@ def with_batches(loader: DataLoader[Any], batches: Iterable[list[int]]) -> DataL
     """Copy a loader with another batch sampler. The original may also serve validation, so it stays as it is."""
     other = copy.copy(loader)
     vars(other).update(batch_sampler=batches, _iterator=None)  # DataLoader forbids the assignment
-    return other
+    return prefer_fork(other)
 
 
 def mean_tokens(loader: DataLoader[Any], batch_size: int, count_tokens: TokenCounter) -> int:

@@ -37,15 +37,27 @@ def protect_loader_workers(owner: object) -> None:
     _OWNERS[id(owner)] = owner
 
 
-def shield_spawned_workers(loader: DataLoader[Any]) -> None:
-    """Make the loader's workers leave the process group if they cannot filter signals. Idempotent.
+def prefer_fork(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Replace Python's default start method, `forkserver`, unless the loader names its own. Return the loader.
 
-    That concerns macOS and the start methods `spawn` and `forkserver`. Such workers still die of a signal that is sent
-    to each process, or before they have started up.
+    Only a forked worker can filter signals. It also starts without importing the script's libraries again.
+    """
+    # The first method is the default. Asking for the chosen one without `allow_none` would prevent a later choice.
+    method = multiprocessing.get_start_method(allow_none=True) or multiprocessing.get_all_start_methods()[0]
+    if loader.num_workers and loader.multiprocessing_context is None and method == "forkserver":
+        loader.multiprocessing_context = "fork"
+    return loader
+
+
+def shield_spawned_workers(loader: DataLoader[Any]) -> None:
+    """Make the loader's workers forked ones, or leave the process group if they cannot filter signals. Idempotent.
+
+    The latter concerns macOS and a script that chose `spawn` or `forkserver`. Such workers still die of a signal that
+    is sent to each process, or before they have started up.
     """
     init = loader.worker_init_fn
     if loader.num_workers and _expected_signals() and getattr(init, "func", None) is not _leave_group:
-        loader.worker_init_fn = partial(_leave_group, init)
+        prefer_fork(loader).worker_init_fn = partial(_leave_group, init)
 
 
 def _leave_group(init: Callable[[int], None] | None, worker_id: int) -> None:

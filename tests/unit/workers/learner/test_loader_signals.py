@@ -1,5 +1,6 @@
 """`DataLoader` workers under the signals that a scheduler or a terminal sends to a whole job."""
 
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -67,3 +68,15 @@ def test_a_worker_that_cannot_filter_signals_leaves_the_process_group(monkeypatc
     shield_spawned_workers(loader)
     shield_spawned_workers(loader)
     assert next(iter(loader)) == (True, [0])
+
+
+@pytest.mark.parametrize(
+    ("chosen", "own", "expected"),
+    [("forkserver", None, "fork"), ("forkserver", "forkserver", "forkserver"), ("spawn", None, None)],
+)
+def test_fork_replaces_only_pythons_default_start_method(monkeypatch, chosen, own, expected):
+    monkeypatch.setattr(multiprocessing, "get_start_method", lambda allow_none: chosen)
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    loader = DataLoader(range(9), num_workers=1, multiprocessing_context=own)
+    shield_spawned_workers(loader)
+    assert (loader.multiprocessing_context and loader.multiprocessing_context.get_start_method()) == expected
