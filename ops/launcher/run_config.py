@@ -84,7 +84,8 @@ def _fixed_setting_changes(
         old, new = (config.sections[section].model_dump(mode="json").get(name) for config in (stored, requested))
         if section == "task" and record is not None:
             is_built_in = kind_of(record.task).is_built_in
-            if name in (PER_WORKER - {"corpus"} if is_built_in else CUSTOM_PER_WORKER - record.task_settings.keys()):
+            fixed = {"corpus"} if old else set()  # a demo may be given a copy of its Python's library
+            if name in (PER_WORKER - fixed if is_built_in else CUSTOM_PER_WORKER - record.task_settings.keys()):
                 continue  # model and data are compared by their digests
             old = record.task_settings.get(name, FORMER_DEFAULTS.get(name, old)) if is_built_in else old
         if old != new:

@@ -296,8 +296,8 @@ class BaseTask:
         """
         return (
             f"The local corpus has digest {self.corpus_digest[:12] or '(none)'}, but run {run} has {digest[:12]}. Give "
-            "every process the same files (task.corpus). A demo that was started before isles 0.7.0 needs the same "
-            "Python version, whose standard library is its corpus."
+            "every process the same files (task.corpus). A demo that was started before isles 0.7.0 needs a copy of "
+            'its Python\'s standard library as --task.corpus: see "Python 3.15" in docs/upgrading.md.'
         )
 
     # The model and its training

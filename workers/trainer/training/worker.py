@@ -431,7 +431,7 @@ class _Worker:
             seed=run.seed,
             task=task_name(self.config) if record is None else record.task,
             task_settings=founding_task_settings(task) if record is None else shared_task_settings(task),
-            corpus_digest=task.corpus_digest,
+            corpus_digest=(record or task).corpus_digest,  # `make_task` has compared them, except for a demo
             private_data=task.private_data,
             num_examples=task.num_train_examples if task.private_data else None,
             batch_size=self._examples_per_step(task) if task.private_data else None,
