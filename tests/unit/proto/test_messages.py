@@ -62,7 +62,8 @@ def test_a_field_that_has_its_default_takes_no_bytes() -> None:
     ("header", "fault"),
     [
         (b"", "msgpack"),
-        (b"\xc1", "msgpack"),
+        (b"\xc1", "deflate"),
+        (b"\x92\xc1", "msgpack"),
         (b"\x91" * 100_000, "msgpack"),
         (b"\x81" * 3000, "msgpack"),
         (msgpack.packb([1, 2, 3]), "pair"),

@@ -123,7 +123,7 @@ def options(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tupl
 
 def test_flags_reject_oversized_numbers() -> None:
     """Python accepts integers of any size, but the libraries that receive them would raise."""
-    of_plans = {"up --chaos-seed", "chaos --seed"}  # the plan that they become has the bound
+    of_plans = {"up --chaos-seed", "plan --chaos-seed", "chaos --seed"}  # the plan that they become has the bound
     found = list(options(main.isles))
     assert {arguments for arguments, option in found if isinstance(option.type, click.types.IntParamType)} == of_plans
     bounded = [option for _, option in found if isinstance(option.type, Number)]

@@ -17,7 +17,7 @@ from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.observability.logs import ListLogger
 from isles.proto.observability.script_journal import journal_in, observing_variables
-from isles.workers.learner.session.startup import _default_log
+from isles.workers.learner.session.startup import default_log
 from support.wait import until
 
 EVENT = {"timestamp": "now", "level": "info", "event": "validation.reported"}
@@ -91,7 +91,7 @@ def test_a_launcher_keeps_only_the_last_state_of_a_bar(tmp_path):
 
 def test_a_learner_logs_to_the_file_that_the_environment_names(tmp_path, monkeypatch, capfd):
     monkeypatch.setenv("ISLES_LOG__FILE", str(tmp_path / "log"))
-    _default_log("us-0").info("learner.joined")
+    default_log("us-0").info("learner.joined")
     assert json.loads((tmp_path / "log").read_text())["event"] == "learner.joined"
     assert not capfd.readouterr().err
 
