@@ -12,6 +12,7 @@ def is_installed():
 
 def install():
     sys.meta_path.insert(0, _Finder())
+    sys.modules["triton"] = None  # a CUDA build of torch brings it, but its kernels need a driver
 
 
 def _import_torch(module, execute):
