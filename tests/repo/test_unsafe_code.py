@@ -43,7 +43,6 @@ FORK_SERVER = {
 SAVE_TURNS = {
     ("workers/integrations/loops/save_turns.py", "torch.save"),
     ("tests/unit/workers/integrations/loops/test_last_pass.py", "torch.save"),
-    ("tests/unit/workers/integrations/loops/test_last_pass.py", "torch.jit"),
 }
 """The only other exceptions: a script's own call waits for its turn. Nothing is loaded."""
 

@@ -55,8 +55,7 @@ class SaveTurns:
         self._hooks.callback(restore_save)
         # Every wrapper's `state_dict` reaches this module.
         holder = next(one for one in self._model.modules() if list(one.parameters(recurse=False)))
-        # TorchScript refuses the method, but runs the hook.
-        hook = nn.Module.register_state_dict_pre_hook(holder, self._take_turn)  # type: ignore[no-untyped-call]
+        hook = holder.register_state_dict_pre_hook(self._take_turn)  # type: ignore[no-untyped-call]
         self._hooks.enter_context(uncopied(hook))
 
     def end(self) -> None:

@@ -81,10 +81,10 @@ class LoadWatch(Check):
         """Parameters whose loaded values an optimizer has stepped from."""
 
     def start(self) -> None:
-        base: Any = nn.Module  # TorchScript modules hide these methods, but run the hooks
         for module in self._tensors.model.modules():
             if any(self._watched(module)):
-                self._hooks.enter_context(uncopied(base.register_state_dict_pre_hook(module, self._on_save)))
+                on_save = module.register_state_dict_pre_hook(self._on_save)  # type: ignore[no-untyped-call]
+                self._hooks.enter_context(uncopied(on_save))
                 on_load = private_names.register_load_hook(module, self._on_load, with_module=True)
                 self._hooks.enter_context(uncopied(on_load))
         for optimizer in self._optimizers:

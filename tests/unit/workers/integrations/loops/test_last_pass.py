@@ -60,17 +60,3 @@ def test_a_turn_lasts_from_the_first_save_to_its_end(tmp_path, monkeypatch, save
     with of_another:
         save(model)
     assert torch.save is original
-
-
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
-def test_a_torchscript_model_takes_a_turn_and_a_last_pass(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    model = torch.jit.script(nn.Sequential(nn.Linear(2, 4), nn.BatchNorm1d(4)))
-    turns, before = SaveTurns(model, "store"), copy.deepcopy(model.state_dict())
-    turns.begin()
-    with unchanged(model, []):
-        model(torch.randn(8, 2))
-        torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
-    with pytest.raises(Timeout):
-        FileLock(tmp_path / ".isles-store.lock", timeout=0).acquire()
-    turns.end()

@@ -347,7 +347,6 @@ def test_a_compiled_update_has_room_for_the_graphs_of_both_decays():
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 @pytest.mark.parametrize(("has_copies", "reported", "applied"), [(False, 20, 20), (True, 0, 5)])
 def test_one_compiled_function_may_step_several_optimizers(has_copies, reported, applied):
     graphs, run = [], Watched(lambda params, **rest: [optim.AdamW(part, **rest) for part in (params[:1], params[1:])])
@@ -367,7 +366,6 @@ def test_one_compiled_function_may_step_several_optimizers(has_copies, reported,
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 def test_a_compiled_step_counts_and_is_compiled_once():
     graphs, run = [], Watched(lambda params, lr, **rest: optim.AdamW(params, torch.tensor(lr), **rest))
     step = torch.compile(run.optimizer.step, backend=lambda graph, _: graphs.append(graph) or graph)

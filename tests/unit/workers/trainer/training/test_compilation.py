@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.slow,
     pytest.mark.timeout(900),
-    pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:`torch.jit", "ignore:.*not be instantiated"),
+    pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:.*not be instantiated"),
 ]
 NUM_STEPS = 20
 
