@@ -286,7 +286,8 @@ def test_the_plan_predicts_the_time_on_the_virtual_clock(num_steps):
     from isles.ops.planning.capacity.settings import PlanSettings
 
     simulator = with_slow_rounds(num_steps, RoundTime(0, 12, 0.1))
-    rates = {"contribution": 0, "version": 1200, "unwhitened_version": 1200 * UNWHITENED_SHARE, "blocking": 0}
+    rates = {"contribution": 0, "version": 1200, "unwhitened_version": 1200 * UNWHITENED_SHARE}
+    rates |= dict.fromkeys(("blocking", "commit", "submit"), 0)  # the virtual clock has no such costs
     job = {"parameters": 10**6, "sites": 4, "step_seconds": 0.1, "round_trip_seconds": 0, "cores_per_outer": 1}
     planned = duration(PlanSettings(**job, days=0.1 * num_steps / 86_400, rates=rates))
     assert planned.is_whitened == (simulator.rounds[0].recipe.merge_rule == "whitened") == (num_steps != 60)
