@@ -34,8 +34,9 @@ def build():
         if not path.exists():
             if (torch.parent / CUDA_LIBRARY).exists():
                 copy = _copy_without_constructors(torch.parent, path.with_suffix(""))
-                # The backend loads the copy first, and torch then takes it for its own, which has the same name.
-                links = [f"-Wl,-rpath,{copy.parent},--no-as-needed", copy, *links]
+                # The backend loads the copy, and torch then takes it for its own, which has the same name. It comes
+                # after libtorch_cpu, since both have Gloo's functions.
+                links = [f"-Wl,-rpath,{copy.parent},--no-as-needed", *links, copy]
             unfinished = path.with_suffix(".new")
             subprocess.run([*command, SOURCE, "-o", unfinished, *links], check=True)
             unfinished.replace(path)
