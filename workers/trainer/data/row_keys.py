@@ -45,8 +45,8 @@ def ranked(keys: Keys, purpose: str) -> NDArray[np.intp]:
 
     Each purpose has an independent order, and the copies of a row are scattered.
     """
-    order: NDArray[np.intp] = np.argsort(keys, kind="stable")
+    order = np.argsort(keys, kind="stable")
     keys = keys[order]
     copy_numbers = np.arange(1, len(keys) + 1) - np.searchsorted(keys, keys)
     ranks = (keys ^ np.uint64(row_key(purpose))) * MIXER ** copy_numbers.astype(np.uint64)
-    return order[np.argsort(ranks, kind="stable")]
+    return order.take(np.argsort(ranks, kind="stable"))
