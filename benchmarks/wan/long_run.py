@@ -3,8 +3,8 @@
     python -P benchmarks/wan/long_run.py --json PATH [--plot PATH] [--minutes N]
 
 The loop, the links and the speed-up are those of `loss.py`. The GPT is smaller, so that two cores can train it that
-long. With Muon and with AdamW, each method gets its best rate and weight decay. isles also trains with those of one
-machine. It searches on the virtual clock, and its rows are real processes.
+long. With Muon and with AdamW, one machine and data parallel get their best rate and weight decay. isles trains in real
+processes with those of one machine, which is what users bring.
 
 Allow about three hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
 run failed, or if isles is no faster than the best single machine at the full size. Training requires Linux and root.
@@ -34,8 +34,8 @@ from benchmarks.wan.links import unsupported_reason
 from benchmarks.wan.loss import SHORT, attempt
 from benchmarks.wan.loss_job import ADAMW, MUON, Job, RunError
 from benchmarks.wan.loss_report import SPEED_UPS, draw, notes, search_table
-from benchmarks.wan.loss_runs import PendingError, Row, Runs
-from benchmarks.wan.loss_study import BY_RATE, Study
+from benchmarks.wan.loss_runs import PendingError, Row, Runs, mean_row
+from benchmarks.wan.loss_study import BY_RATE, PRESET, Study
 from isles.ops.terminal.plotting import check_plot
 from isles.proto.runtime.cores import available_cores
 
@@ -47,8 +47,10 @@ LABELS: Final = {
     "alone": "One machine",
     "data-parallel": "Data parallel",
     "isles": "isles",
-    "unchanged": "isles, one machine's recipe",
+    "preset": f"isles, `--preset {PRESET}`",
 }
+NUM_RUNS: Final = {MUON: 3, ADAMW: 1}
+"""The real runs of which the row of isles is the mean."""
 NAMES: Final = {MUON: "Muon", ADAMW: "AdamW"}
 
 
@@ -76,15 +78,26 @@ class LongStudy(Study):
     def rows(self, optimizer: str) -> dict[str, Row]:
         """Return the rows of `LABELS` that are saved or may start."""
         rows = {}
-        for key, measure in zip(LABELS, (self.alone, self.data_parallel, self.isles, self.unchanged), strict=True):
+        measures: list[Callable[[], Row]] = [
+            partial(self.alone, optimizer),
+            partial(self.data_parallel, optimizer),
+            lambda: mean_row(self.real_runs(optimizer)),
+        ]
+        if optimizer == MUON:
+            measures.append(lambda: self.runs.row(replace(self.isles_job(MUON), preset=PRESET)))
+        for key, measure in zip(LABELS, measures, strict=False):
             with suppress(PendingError):
-                rows[key] = measure(optimizer)
+                rows[key] = measure()
         return rows
 
-    def unchanged(self, optimizer: str) -> Row:
+    def isles_job(self, optimizer: str = ADAMW, fraction: float = 1.0) -> Job:
         """Return isles with the best rate and weight decay of one machine."""
-        job = self.alone(optimizer).job
-        return self.runs.row(replace(self.base, optimizer=optimizer, rate=job.rate, weight_decay=job.weight_decay))
+        job = self.alone(optimizer, fraction).job
+        return replace(self._job(optimizer, fraction), rate=job.rate, weight_decay=job.weight_decay)
+
+    def real_runs(self, optimizer: str) -> list[Row]:
+        job = self.isles_job(optimizer)
+        return [self.runs.row(replace(job, repeat=repeat)) for repeat in range(NUM_RUNS[optimizer])]
 
 
 def _with_less_decay(job: Job) -> Job:
@@ -114,9 +127,10 @@ def show(study: LongStudy, plot: Path | None) -> int:
     study.runs.deadline = -math.inf
     with suppress(PendingError, RunError):
         print("", *table(study), "", sep="\n")
-        rows = {f"{LABELS[key]}, {NAMES[one]}": row for one in NAMES for key, row in study.rows(one).items()}
-        ours = {label: row for label, row in rows.items() if not row.job.is_one_process}
-        print(*(f"- {label}: {note}" for label, row in ours.items() for note in notes(row)), "", sep="\n")
+        ours = {f"{NAMES[one]}, run {row.job.repeat + 1}": row for one in NAMES for row in study.real_runs(one)}
+        for label, row in ours.items():
+            print(f"- {label}: loss {row.loss:.3f} after {row.seconds:.0f} s", *notes(row), sep="; ")
+        print()
         print(*search_table(study), sep="\n")
         if plot:
             draw(plotted(study), plot)

@@ -80,6 +80,8 @@ class Job:
     interval_steps: int = 0
     """A fixed H; 0 leaves it unset."""
     is_rough: bool = False
+    repeat: int = 0
+    """Counts the runs of one job. Those of real processes differ by their timing."""
 
     @property
     def shape(self) -> Shape:

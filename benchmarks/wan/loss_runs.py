@@ -8,10 +8,11 @@ import os
 import platform
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple, Self
 
 from benchmarks.measure.host import commit
@@ -44,6 +45,14 @@ class Row(NamedTuple):
     def traffic_saving(self) -> float:
         """The bytes of fp32 gradients, sent and received at every step, over those on one learner's link."""
         return float(2 * 4 * self.result["parameters"] * self.job.steps / (1e6 * self.result["megabytes"]))
+
+
+def mean_row(rows: Sequence[Row]) -> Row:
+    """Return the first of several runs of one job, with their mean curve and traffic."""
+    points = zip(*(row.curve for row in rows), strict=True)
+    curve = [tuple(map(fmean, zip(*point, strict=True))) for point in points]
+    megabytes = fmean(row.result["megabytes"] for row in rows)
+    return Row(rows[0].job, rows[0].result | {"curve": curve, "megabytes": megabytes})
 
 
 class Runs:

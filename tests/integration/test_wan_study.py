@@ -284,7 +284,7 @@ def modelled_with_decay(job):
     return result | {"curve": [(seconds, loss + abs(job.weight_decay - (0.025 if job.learners == 1 else 0.1)))]}
 
 
-def test_the_long_run_tunes_the_rate_and_the_decay_of_each_method_at_its_length():
+def test_the_long_run_tunes_the_baselines_and_gives_isles_the_recipe_of_one_machine():
     from benchmarks.wan.long_run import RECIPE, LongStudy, table
     from benchmarks.wan.loss_job import OPTIMIZERS
     from benchmarks.wan.loss_runs import Runs
@@ -293,16 +293,28 @@ def test_the_long_run_tunes_the_rate_and_the_decay_of_each_method_at_its_length(
     study = LongStudy(Runs(RECIPE, None, lambda job: jobs.append(job) or modelled_with_decay(job)), RECIPE.steps)
     lines = list(table(study))
     recipes = {one: [(row.job.rate, row.job.weight_decay) for row in study.rows(one).values()] for one in OPTIMIZERS}
-    assert recipes["adamw"] == [(0.002, 0.025), (0.008, 0.1), (0.032, 0.1), (0.002, 0.025)]
-    assert recipes["muon"] == [(2 * rate, decay) for rate, decay in recipes["adamw"]]
-    assert "| isles | AdamW | 0.032 | 0.1 | 1.493 | +5.9 % | 450 | 3.00 | 2.00 |" in lines
-    assert "| isles | Muon | 0.064 | 0.1 | 1.376 | +5.9 % | 450 | 3.00 | 3.00 |" in lines
-    for optimizer, size in product(OPTIMIZERS, (("pooled", 18_000), ("pooled", 4500), ("simulated", 4500))):
+    assert recipes["adamw"] == [(0.002, 0.025), (0.008, 0.1), (0.002, 0.025)]
+    assert recipes["muon"] == [(0.004, 0.025), (0.016, 0.1), (0.004, 0.025), (0.004, 0.025)]
+    assert [line.split(" | ")[:4] for line in lines if line.startswith("| isles")] == [
+        ["| isles", "Muon", "0.004", "0.025"],
+        ["| isles, `--preset decoupled`", "Muon", "0.004", "0.025"],
+        ["| isles", "AdamW", "0.002", "0.025"],
+    ]
+    for optimizer, size in product(OPTIMIZERS, (("pooled", 18_000), ("pooled", 4500))):
         decays = [job.weight_decay for job in jobs if (job.optimizer, job.method, job.steps) == (optimizer, *size)]
         assert min(decays.count(0.1), decays.count(0.025)) >= 3
     assert {job.learners for job in jobs if job.weight_decay == 0.00625} == {1}, "only where the lower decay won"
-    real = [(job.rate, job.learners, job.steps) for job in jobs if job.method == "isles"]
-    assert real == [(rate, 4, 4500) for rate in (0.064, 0.004, 0.032, 0.002)]
+    real = [(job.optimizer, job.repeat, job.preset) for job in jobs if job.method == "isles"]
+    assert real == [("muon", 0, ""), ("muon", 1, ""), ("muon", 2, ""), ("muon", 0, "decoupled"), ("adamw", 0, "")]
+
+
+def test_a_mean_row_has_the_mean_time_loss_and_traffic():
+    from benchmarks.wan.loss_job import Job
+    from benchmarks.wan.loss_runs import Row, mean_row
+
+    runs = [{"curve": [(1, 4), (10, 2)], "megabytes": 3}, {"curve": [(3, 6), (20, 1)], "megabytes": 5}]
+    mean = mean_row([Row(Job(), run) for run in runs])
+    assert (mean.curve, mean.result["megabytes"]) == ([(2, 5), (15, 1.5)], 4)
 
 
 def test_a_file_from_before_a_setting_existed_resumes(tmp_path):
@@ -333,5 +345,5 @@ def test_a_tiny_long_run_trains_both_optimizers_and_reports_them_again(tmp_path)
     trained, shown = (subprocess.check_output([*command, *more], text=True) for more in ([], ["--minutes=0"]))
     assert shown in trained
     losses = [float(line.split(" | ")[4]) for line in shown.splitlines() if line.startswith("| isles")]
-    assert len(losses) == 4
+    assert len(losses) == 3
     assert max(losses) < 4
