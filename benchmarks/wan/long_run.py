@@ -3,10 +3,10 @@
     python -P benchmarks/wan/long_run.py --json PATH [--plot PATH] [--minutes N]
 
 The loop, the links and the speed-up are those of `loss.py`. The GPT is smaller, so that two cores can train it that
-long. With Muon and with AdamW, one machine and data parallel get their best rate and weight decay. isles trains in real
-processes with those of one machine, which is what users bring.
+long. All use Muon, and one machine also tries AdamW. One machine and data parallel get their best rate and weight
+decay. isles trains in real processes with those of one machine, which is what users bring.
 
-Allow about three hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
+Allow about two hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
 run failed, or if isles is no faster than the best single machine at the full size. Training requires Linux and root.
 `--json benchmarks/wan/long_run.json --minutes 0` shows the published runs.
 """
@@ -32,8 +32,8 @@ from benchmarks.measure.host import announce
 from benchmarks.measure.limits import Limit, exit_code
 from benchmarks.wan.links import unsupported_reason
 from benchmarks.wan.loss import SHORT, attempt
-from benchmarks.wan.loss_job import ADAMW, MUON, Job, RunError
-from benchmarks.wan.loss_report import SPEED_UPS, draw, notes, search_table
+from benchmarks.wan.loss_job import MUON, Job, RunError
+from benchmarks.wan.loss_report import draw, notes, search_table
 from benchmarks.wan.loss_runs import PendingError, Row, Runs, mean_row
 from benchmarks.wan.loss_study import BY_RATE, PRESET, Study
 from isles.ops.terminal.plotting import check_plot
@@ -49,9 +49,8 @@ LABELS: Final = {
     "isles": "isles",
     "preset": f"isles, `--preset {PRESET}`",
 }
-NUM_RUNS: Final = {MUON: 3, ADAMW: 1}
+NUM_RUNS: Final = 3
 """The real runs of which the row of isles is the mean."""
-NAMES: Final = {MUON: "Muon", ADAMW: "AdamW"}
 
 
 class LongStudy(Study):
@@ -75,29 +74,19 @@ class LongStudy(Study):
         self.searches = dict(sorted(self.searches.items()))  # whichever ended first
         return min(found, key=lambda best: trial(best).loss)
 
-    def rows(self, optimizer: str) -> dict[str, Row]:
-        """Return the rows of `LABELS` that are saved or may start."""
-        rows = {}
-        measures: list[Callable[[], Row]] = [
-            partial(self.alone, optimizer),
-            partial(self.data_parallel, optimizer),
-            lambda: mean_row(self.real_runs(optimizer)),
-        ]
-        if optimizer == MUON:
-            measures.append(lambda: self.runs.row(replace(self.isles_job(MUON), preset=PRESET)))
-        for key, measure in zip(LABELS, measures, strict=False):
-            with suppress(PendingError):
-                rows[key] = measure()
-        return rows
+    def rows(self) -> dict[str, Row]:
+        """Return the rows of `LABELS`."""
+        preset = replace(self.isles_job(), preset=PRESET)
+        rows = self.alone(MUON), self.data_parallel(MUON), mean_row(self.real_runs()), self.runs.row(preset)
+        return dict(zip(LABELS, rows, strict=True))
 
-    def isles_job(self, optimizer: str = ADAMW, fraction: float = 1.0) -> Job:
+    def isles_job(self, optimizer: str = MUON, fraction: float = 1.0) -> Job:
         """Return isles with the best rate and weight decay of one machine."""
         job = self.alone(optimizer, fraction).job
         return replace(self._job(optimizer, fraction), rate=job.rate, weight_decay=job.weight_decay)
 
-    def real_runs(self, optimizer: str) -> list[Row]:
-        job = self.isles_job(optimizer)
-        return [self.runs.row(replace(job, repeat=repeat)) for repeat in range(NUM_RUNS[optimizer])]
+    def real_runs(self) -> list[Row]:
+        return [self.runs.row(replace(self.isles_job(), repeat=repeat)) for repeat in range(NUM_RUNS)]
 
 
 def _with_less_decay(job: Job) -> Job:
@@ -105,21 +94,14 @@ def _with_less_decay(job: Job) -> Job:
 
 
 def table(study: LongStudy) -> Iterator[str]:
-    yield f"| Method | Optimizer | Inner rate | Weight decay | Loss | Against data parallel | Seconds | {SPEED_UPS} |"
-    yield "|---|---" + "|--:" * 7 + "|"
-    for optimizer, name in NAMES.items():
-        parallel = study.data_parallel(optimizer)
-        for key, row in study.rows(optimizer).items():
-            gap = "" if row == parallel else f"{100 * (row.loss / parallel.loss - 1):+z.1f} %"
-            gains = study.speed_up(row, optimizer), study.speed_up_over_best(row)
-            cells = [LABELS[key], name, f"{row.job.rate:g}", f"{row.job.weight_decay:g}", f"{row.loss:.3f}", gap]
-            cells += [f"{row.seconds:,.0f}", *(f"{bound}{ratio:.2f}" for ratio, bound in gains)]
-            yield f"| {' | '.join(cells)} |"
-
-
-def plotted(study: LongStudy) -> dict[str, Row]:
-    """Return the rows by their names in `loss_report.LINES`."""
-    return study.rows(ADAMW) | {f"{key}-{MUON}": row for key, row in study.rows(MUON).items()}
+    yield "| Method | Inner rate | Weight decay | Loss | Against data parallel | Seconds | Speed-up |"
+    yield "|---" + "|--:" * 6 + "|"
+    rows = study.rows()
+    for key, row in rows.items():
+        gap = "" if key == "data-parallel" else f"{100 * (row.loss / rows['data-parallel'].loss - 1):+z.1f} %"
+        ratio, bound = study.speed_up_over_best(row)
+        cells = [LABELS[key], f"{row.job.rate:g}", f"{row.job.weight_decay:g}", f"{row.loss:.3f}", gap]
+        yield f"| {' | '.join(cells)} | {row.seconds:,.0f} | {bound}{ratio:.2f} |"
 
 
 def show(study: LongStudy, plot: Path | None) -> int:
@@ -127,13 +109,13 @@ def show(study: LongStudy, plot: Path | None) -> int:
     study.runs.deadline = -math.inf
     with suppress(PendingError, RunError):
         print("", *table(study), "", sep="\n")
-        ours = {f"{NAMES[one]}, run {row.job.repeat + 1}": row for one in NAMES for row in study.real_runs(one)}
+        ours = {f"Run {row.job.repeat + 1}": row for row in study.real_runs()}
         for label, row in ours.items():
             print(f"- {label}: loss {row.loss:.3f} after {row.seconds:.0f} s", *notes(row), sep="; ")
         print()
         print(*search_table(study), sep="\n")
         if plot:
-            draw(plotted(study), plot)
+            draw(study.rows(), plot)
         gains = {label: study.speed_up_over_best(row)[0] for label, row in ours.items()}
         limits = (Limit(f"{label}: the speed-up over the best", gain, above=1) for label, gain in gains.items())
         return exit_code(limits if study.base == RECIPE else ())

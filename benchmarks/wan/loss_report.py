@@ -23,12 +23,11 @@ TRAFFIC_SAVING_MIN: Final = 100
 SPEED_UPS: Final = "Speed-up | Over the best machine"
 LINES: Final = {
     "isles": ("isles", COLOURS[0], "-"),
+    "preset": ("isles with the paper's preset", COLOURS[0], ":"),
     "torchft": ("torchft", COLOURS[1], "-"),
     "torchft-fast": ("torchft on a link four times as fast", COLOURS[3], "-"),
     "data-parallel": ("data parallel on a free network", COLOURS[2], "--"),
     "alone": ("one machine", GREY, "-"),
-    "isles-muon": ("isles with Muon", COLOURS[0], ":"),
-    "data-parallel-muon": ("data parallel with Muon", COLOURS[2], ":"),
     "alone-muon": ("one machine with Muon", GREY, ":"),
 }
 

@@ -7,7 +7,6 @@ import subprocess
 import sys
 from dataclasses import replace
 from importlib.util import find_spec
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -292,20 +291,19 @@ def test_the_long_run_tunes_the_baselines_and_gives_isles_the_recipe_of_one_mach
     jobs = []
     study = LongStudy(Runs(RECIPE, None, lambda job: jobs.append(job) or modelled_with_decay(job)), RECIPE.steps)
     lines = list(table(study))
-    recipes = {one: [(row.job.rate, row.job.weight_decay) for row in study.rows(one).values()] for one in OPTIMIZERS}
-    assert recipes["adamw"] == [(0.002, 0.025), (0.008, 0.1), (0.002, 0.025)]
-    assert recipes["muon"] == [(0.004, 0.025), (0.016, 0.1), (0.004, 0.025), (0.004, 0.025)]
-    assert [line.split(" | ")[:4] for line in lines if line.startswith("| isles")] == [
-        ["| isles", "Muon", "0.004", "0.025"],
-        ["| isles, `--preset decoupled`", "Muon", "0.004", "0.025"],
-        ["| isles", "AdamW", "0.002", "0.025"],
+    recipes = [(row.job.rate, row.job.weight_decay) for row in study.rows().values()]
+    assert recipes == [(0.004, 0.025), (0.016, 0.1), (0.004, 0.025), (0.004, 0.025)]
+    assert [line.split(" | ")[:3] for line in lines[-2:]] == [
+        ["| isles", "0.004", "0.025"],
+        ["| isles, `--preset decoupled`", "0.004", "0.025"],
     ]
-    for optimizer, size in product(OPTIMIZERS, (("pooled", 18_000), ("pooled", 4500))):
-        decays = [job.weight_decay for job in jobs if (job.optimizer, job.method, job.steps) == (optimizer, *size)]
+    assert lines[2].endswith("| 1,800 | 1.00 |")
+    for search in (*((one, "pooled", 18_000) for one in OPTIMIZERS), ("muon", "pooled", 4500)):
+        decays = [job.weight_decay for job in jobs if (job.optimizer, job.method, job.steps) == search]
         assert min(decays.count(0.1), decays.count(0.025)) >= 3
     assert {job.learners for job in jobs if job.weight_decay == 0.00625} == {1}, "only where the lower decay won"
     real = [(job.optimizer, job.repeat, job.preset) for job in jobs if job.method == "isles"]
-    assert real == [("muon", 0, ""), ("muon", 1, ""), ("muon", 2, ""), ("muon", 0, "decoupled"), ("adamw", 0, "")]
+    assert real == [("muon", 0, ""), ("muon", 1, ""), ("muon", 2, ""), ("muon", 0, "decoupled")]
 
 
 def test_a_mean_row_has_the_mean_time_loss_and_traffic():
@@ -340,10 +338,10 @@ def test_the_long_run_has_twenty_tokens_per_parameter_and_a_decay_that_matters()
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_a_tiny_long_run_trains_both_optimizers_and_reports_them_again(tmp_path):
+def test_a_tiny_long_run_trains_its_rows_and_reports_them_again(tmp_path):
     command = [sys.executable, "-P", ROOT / "benchmarks/wan/long_run.py", "--short", f"--json={tmp_path}/runs.json"]
     trained, shown = (subprocess.check_output([*command, *more], text=True) for more in ([], ["--minutes=0"]))
     assert shown in trained
-    losses = [float(line.split(" | ")[4]) for line in shown.splitlines() if line.startswith("| isles")]
-    assert len(losses) == 3
+    losses = [float(line.split(" | ")[3]) for line in shown.splitlines() if line.startswith("| isles")]
+    assert len(losses) == 2
     assert max(losses) < 4

@@ -97,10 +97,10 @@ def gain(study, row):
 
 
 def test_the_readmes_table_follows_from_the_runs(study, rows, long_study):
-    muon = long_study.rows("muon")
+    muon = long_study.rows()
     expected = [
         [gain(long_study, muon["isles"]), gap(muon["isles"], muon["data-parallel"])],
-        [gain(long_study, muon["unchanged"]), gap(muon["unchanged"], muon["data-parallel"])],
+        [gain(long_study, muon["preset"]), gap(muon["preset"], muon["data-parallel"])],
         [gain(study, rows["isles"]), gap(rows["isles"], rows["data-parallel"])],
     ]
     _, _, *lines = (line for line in section(README, "Results").splitlines() if line.startswith("|"))
@@ -130,15 +130,14 @@ def test_the_long_runs_tables_and_figures_follow_from_its_runs(long_study):
     assert long_study.base == RECIPE
     for page, lines in ((MANUAL, table(long_study)), (METHOD, search_table(long_study))):
         assert "\n".join(lines) + "\n" in read(page)
-    assert not absent(MANUAL, f"1/{long_study.isles('muon').traffic_saving:.0f} of data parallel's traffic")
+    assert not absent(MANUAL, f"1/{long_study.rows()['isles'].traffic_saving:.0f} of data parallel's traffic")
 
 
 def test_the_plot_shows_the_published_runs(long_study):
-    from benchmarks.wan.long_run import plotted
-    from benchmarks.wan.loss_report import LINES, legend_of
+    from benchmarks.wan.loss_report import legend_of
 
-    legends = [legend_of(name, row) for name, row in plotted(long_study).items() if name in LINES]
-    assert len(legends) == 6
+    legends = [legend_of(name, row) for name, row in long_study.rows().items()]
+    assert len(legends) == 4
     assert not absent("docs/loss-against-time.svg", *legends)
 
 

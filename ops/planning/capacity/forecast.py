@@ -54,6 +54,8 @@ class Duration:
     """The machines that the sites must be worth per step, to reach their loss as soon as one does."""
     mode: str
     mode_reason: str
+    delay_seconds: float
+    """From a delta to its version. Unless the sites wait first, the fragments take turns, so none is queued."""
 
 
 def forecast(settings: PlanSettings, progress: float) -> Forecast:
@@ -90,16 +92,33 @@ def duration(settings: PlanSettings) -> Duration:
     ahead = min(lead * step_seconds, seconds)
     waiting = rounds * (run_seconds(ahead, seconds, waits_first=waits_first) - ahead) + (0 if waits_first else seconds)
     total, alone = training + waiting, settings.sites * training
+    delay = seconds if waits_first else _unqueued_seconds(settings, found.codec, is_whitened=found.is_whitened)
     return Duration(
-        steps, found.is_whitened, seconds, rounds, waiting, total, alone, total / training, plan.mode, plan.reason
+        steps,
+        found.is_whitened,
+        seconds,
+        rounds,
+        waiting,
+        total,
+        alone,
+        total / training,
+        plan.mode,
+        plan.reason,
+        delay,
     )
+
+
+def _unqueued_seconds(settings: PlanSettings, codec: str, *, is_whitened: bool) -> float:
+    """Return the time of the largest fragment's upload, merge and download."""
+    costs, share = site_costs(settings, codec), settings.size.largest_values / settings.parameters
+    return costs.upload_seconds + share * merge_seconds(settings, is_whitened=is_whitened) + costs.download_seconds
 
 
 def round_seconds(settings: PlanSettings, codec: str, *, is_whitened: bool, waits_first: bool = False) -> float:
     """Return the shortest time for a version of every fragment. All fragments share the outers and the links."""
     costs, merging = site_costs(settings, codec), merge_seconds(settings, is_whitened=is_whitened)
     share = settings.size.largest_values / settings.parameters
-    unqueued = costs.upload_seconds + share * merging + costs.download_seconds
+    unqueued = _unqueued_seconds(settings, codec, is_whitened=is_whitened)
     busiest = max(merging, costs.link_seconds or 0.0)
     return unqueued + (1 - share) * busiest if waits_first else max(unqueued, busiest)
 

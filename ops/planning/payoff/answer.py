@@ -47,6 +47,7 @@ def answer_json(fleet: Fleet, found: Estimate) -> dict[str, Any]:
         "steps": found.settings.run_steps,
         "rounds": found.rounds.rounds,
         "round_seconds": found.rounds.round_seconds,
+        "delay_seconds": found.rounds.delay_seconds,
         "worth": list(found.worth),
         "workers": [
             {
@@ -82,7 +83,7 @@ def _basis_lines(fleet: Fleet, found: Estimate) -> list[str]:
     lines = [
         (
             f"The run trains {size} for {round(fleet.tokens):,} {fleet.unit}. It has about "
-            f"{counted(rounds.rounds, 'round')} of {brief(rounds.round_seconds)}."
+            f"{counted(rounds.rounds, 'round')} of {brief(rounds.delay_seconds)}."
         )
     ]
     texts: dict[str, list[str]] = {}

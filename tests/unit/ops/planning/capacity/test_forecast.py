@@ -1,5 +1,8 @@
 """The automatic choices and the times that `isles plan` predicts."""
 
+import json
+from pathlib import Path
+
 import pytest
 
 from isles.ops.planning.capacity.forecast import duration, forecast
@@ -91,3 +94,12 @@ def test_the_bytes_in_flight_limit_a_long_link():
 def test_a_join_and_a_restart_include_the_versions_since_the_checkpoint():
     assert join_seconds(plan(), 2) == pytest.approx((27.1 + 2 * 1.35) / 2 + 4 + 2 * 4)
     assert restart_seconds(plan(), 2) == pytest.approx((3 * 27.1 + 2 * 9 * 1.35) / 3.5 + 3 * 4 + 2 * 48)
+
+
+def test_the_plan_agrees_with_the_rounds_and_the_delay_of_a_real_run():
+    runs = json.loads((Path(__file__).parents[5] / "benchmarks/wan/long_run.json").read_text())["results"]
+    real = runs["isles optimizer=muon rate=0.004 weight_decay=0.00625"]
+    links = {"up_gbit": 5e-4, "down_gbit": 5e-4, "broker_gbit": 5e-4 * 4 / 3, "round_trip_seconds": 0.08}
+    sizes = {"parameters": real["parameters"], "num_fragments": real["fragments"], "sites": 4}
+    found = duration(PlanSettings(**sizes, **links, step_seconds=0.1, days=450 / 86_400))
+    assert (found.rounds, found.delay_seconds) == pytest.approx((real["rounds"], real["round_seconds"]), rel=0.2)
