@@ -370,9 +370,11 @@ class MergeRecord(Part):
     is_by_sites: bool = False
     """The weights are those of the sites. `rda` then takes the direction of the weighted mean."""
     brake: Share = 1.0
-    """Factor in `learning_rate` that shortens an oscillating step. The next round continues from it."""
+    """The factor by which measurements have shortened an automatic step. It is part of its rate and momentum."""
     boost: NotNegative = 1.0
-    """Factor in `learning_rate` that lengthens a step whose direction persists. The next round continues from it."""
+    """The factor by which they have lengthened it."""
+    gain: NotNegative = 0.0
+    """The gain from which the next round continues, although this one may apply less. 0 until one is measured."""
 
     def digest(self) -> str:
         """Hash the packed fields. Defaults are omitted, so adding a field leaves existing digests unchanged."""

@@ -31,8 +31,8 @@ from isles.outer.rounds import automatic
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import ACCEPT_ALL
+from isles.outer.rounds.momentum_history import MomentumHistory
 from isles.outer.rounds.quorum import awaits_members, has_everyone, has_quorum, live_learners, members_of
-from isles.outer.rounds.rate_factors import MomentumHistory
 from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.rounds.step_scales import StepScales
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers

@@ -28,6 +28,7 @@ LONGER: Final = "isles, 4/3 of the steps"
 
 SCAVENGING: Final = "scavenging"
 REPLACEMENT: Final = "replacement"
+RESTART: Final = "restart"
 SHARED_LINK: Final = "shared-link"
 BETA1: Final = 0.9
 """The trainer's default."""
@@ -67,7 +68,8 @@ class Workload:
     disturbance: str = ""
     """`unequal`: the slowest learner takes four times as long as the fastest. `outage`: one is killed and returns.
     `scavenging`: more learners take part in the middle of the run. `replacement`: each is replaced several times.
-    `shared-link`: all but the first share a link, and their measurements arrive late."""
+    `restart`: all but the first are away for a while, late in the run. `shared-link`: all but the first share a link,
+    and their measurements arrive late."""
     beta1: float = BETA1
     """Setting of the GPT's optimizer."""
     weight_decay: float | None = None

@@ -11,6 +11,8 @@ from benchmarks.convergence.simulator import Learner, Simulator
 NUM_LIVES: Final = 4
 GAP_STEPS: Final = 30
 """Time until a killed learner's replacement starts."""
+AWAY: Final = (0.55, 0.6)
+"""The part of the tokens that the first learner trains alone in a restart."""
 
 
 @dataclass(frozen=True)
@@ -63,3 +65,17 @@ class ReplacingSimulator(Simulator):
             self.num_kills += 1
             self.on_death(now, victim)
             self.at(now + GAP_STEPS, self.on_return, victim)
+
+
+class RestartingSimulator(Simulator):
+    """Kills all learners but the first, and later starts them again with new optimizers."""
+
+    num_changes = 0
+
+    def on_step(self, now: float, learner: Learner, incarnation: int) -> None:
+        super().on_step(now, learner, incarnation)
+        if self.num_changes < len(AWAY) and self.progress >= AWAY[self.num_changes]:
+            change = (self.on_death, self.on_return)[self.num_changes]
+            self.num_changes += 1
+            for other in self.learners[1:]:
+                change(now, other)

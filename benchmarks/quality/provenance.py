@@ -27,7 +27,7 @@ from benchmarks.quality.training import (
     train,
 )
 from isles.outer.merge import decay
-from isles.outer.rounds import automatic, outer_step, rate_factors
+from isles.outer.rounds import automatic, fleet, gain, momentum_history, outer_step, step_rule
 from isles.proto.rules import lead, round_plan, stragglers
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.optimizers import step_scaling
@@ -62,7 +62,10 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
             **_constants(automatic),
             **_constants(decay),
             **_constants(outer_step),
-            **_constants(rate_factors),
+            **_constants(fleet),
+            **_constants(gain),
+            **_constants(momentum_history),
+            **_constants(step_rule),
             **_constants(lead),
             **_constants(round_plan),
             **_constants(stragglers),

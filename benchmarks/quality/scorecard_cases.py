@@ -6,11 +6,12 @@ from typing import Any, Final
 
 from benchmarks.convergence.simulator import Machine, RoundTime
 from benchmarks.quality import fleet_speed_up, fleets
-from benchmarks.quality.cases import ISLES, REPLACEMENT, SCAVENGING, SHARED_LINK, SITES, Workload
+from benchmarks.quality.cases import ISLES, REPLACEMENT, RESTART, SCAVENGING, SHARED_LINK, SITES, Workload
 from benchmarks.quality.long_runs import LINKS
 from benchmarks.quality.speed_up import round_time
 
 NEAR: Final = Machine(1, 0.5)
+COSTLY: Final = RoundTime(0.5, 0.5, 0.2, overhead_steps=1.2)
 
 
 def case(label: str, data: str, rate: float, method: str = ISLES, **fields: Any) -> Workload:
@@ -73,6 +74,11 @@ WORKLOADS: Final = (
     case("low-rate-muon", "tiny", 0.002, optimizer="muon", num_steps=600),
     case("low-rate-sgd", "tiny", 0.01, optimizer="sgd", num_steps=600, weight_decay=0.0),
     case("low-rate-tables", "factorisation", 0.004, num_steps=300),
+    # H grows to a twentieth of the run, because synchronising costs the workers time
+    case("growing-low-rate", "tiny", 0.002, optimizer="muon", num_steps=800, round_time=COSTLY),
+    case("growing-tuned", "tiny", 0.012, optimizer="muon", num_steps=800, round_time=COSTLY),
+    # At a low rate, all workers but one are killed after 55 % of the tokens, and return for the last 40 %
+    case("late-failure", "factorisation", 0.004, num_steps=300, disturbance=RESTART),
     # Long runs, for which a higher decay stands in. Rate x decay x steps is 5.4, with SGD's over 1 - momentum.
     case("long-adamw", "tiny", 0.006, num_steps=3000, weight_decay=0.3),
     case("long-16-workers", "tiny", 0.006, num_learners=16, num_steps=1000, weight_decay=0.9),

@@ -29,6 +29,7 @@ from benchmarks.quality.cases import (
     LONGER,
     NARROW,
     REPLACEMENT,
+    RESTART,
     SCAVENGING,
     SHARED_LINK,
     SITES,
@@ -39,7 +40,7 @@ from benchmarks.quality.cases import (
     Trial,
     Workload,
 )
-from benchmarks.quality.elastic import ElasticSimulator, ReplacingSimulator, Window
+from benchmarks.quality.elastic import ElasticSimulator, ReplacingSimulator, RestartingSimulator, Window
 from benchmarks.quality.images import SKEW, ImageTask
 from benchmarks.quality.momentum import MomentumTask
 from benchmarks.quality.problems import BATCH_SIZE, PROBLEMS, ProblemTask
@@ -166,6 +167,7 @@ def make_simulator(trial: Trial, task: Task, **options: Any) -> Simulator:
     kinds: dict[str, type[Simulator]] = {
         SCAVENGING: ElasticSimulator,
         REPLACEMENT: ReplacingSimulator,
+        RESTART: RestartingSimulator,
         SHARED_LINK: SharedLinkSimulator,
     }
     kind = kinds.get(workload.disturbance, WeightedSimulator if trial.method == SITES else Simulator)

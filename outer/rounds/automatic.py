@@ -1,4 +1,4 @@
-"""The rules of automatic synchronisation: the grace window, sync interval, codec and outer step of a round. No I/O.
+"""The rules of automatic synchronisation: the grace window, sync interval and codec of a round. No I/O.
 
 All inputs come from one listing and the outer's load. The results go into the merge record, so replay never evaluates
 these rules, and a later release may change them. `docs/reference/sync-rules.md` lists them.
@@ -14,7 +14,6 @@ from functools import cached_property
 from typing import Final
 
 from isles.outer.rounds.grace_window import fastest_step_seconds
-from isles.outer.rounds.outer_step import GAIN_MAX, OuterStep, RunFacts, outer_step
 from isles.outer.rounds.schedule import fragment_progress
 from isles.outer.weights import median_of_known
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
@@ -24,17 +23,11 @@ from isles.proto.rules.automatic import (
     HEADROOM,
     INTERVAL_MIN,
     ROUNDS_MIN,
-    WHITENED,
-    WHITENING_COST,
-    effective_learners,
 )
 from isles.proto.rules.sizing import FRAGMENT_VALUES, UNSPLIT_FRAGMENTS, bits_of
 from isles.proto.run.features import (
     AUTO_CODEC,
     AUTO_INTERVAL,
-    AUTO_OUTER_STEP,
-    HALF_RESIDUAL,
-    STEP_SCALING,
 )
 from isles.proto.run.record import INTERVAL_STEPS_MAX, Budget, SyncSettings
 
@@ -55,16 +48,6 @@ GRACE_INTERVAL_SHARE: Final = 0.25
 """Part of the fastest learners' interval for which a round may wait for slower ones."""
 BITS_PER_STEP: Final = 0.29
 """Mean traffic per value, step and direction: 1/100 of fp32's, less a tenth for rounds that start early."""
-MOSTLY_ONE: Final = 1.5
-"""Below this many effective learners, the outer takes the plain mean. Token rates lag, so step times must agree."""
-WHITENING_DISTANCE: Final = 0.004
-"""Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
-EARLY_ROUNDS_MAX: Final = 50
-"""Rounds after which it begins anyway, since a fragment of sparse embeddings moves little on average."""
-SHORT_RUN_ROUNDS: Final = 20
-"""A run of so few rounds cannot afford to whiten its first."""
-WHITENING_ROUNDS_MIN: Final = 8
-"""Rounds that a run needs to correct whitening. With four, it lost 20 to 30 % of the gain from scratch."""
 
 
 def grace_seconds(
@@ -188,18 +171,13 @@ class RunMeasurements:
 
 
 def complete(recipe: MergeRecord, run: RunMeasurements) -> MergeRecord:
-    """Add the choices for the automatic features of `recipe`."""
+    """Add the interval and the codec, if they are automatic features of `recipe`."""
     interval = run.sync.interval_steps
     if AUTO_INTERVAL in recipe.features:
         interval, limit = IntervalRule(run).choose()
         recipe = recipe.changed(interval_steps=interval, interval_limit=limit)
     if AUTO_CODEC in recipe.features:
         recipe = recipe.changed(codec=CodecRule(run).choose(interval))
-    if AUTO_OUTER_STEP in recipe.features:
-        rule, rate, momentum = OuterStepRule(run).choose(interval, recipe.features)
-        recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
-        if OuterStepRule(run).needs_whole_residual(momentum):
-            recipe = recipe.changed(features=tuple(one for one in recipe.features if one != HALF_RESIDUAL))
     return recipe
 
 
@@ -322,95 +300,6 @@ class CodecRule:
         )
         measured_steps = max(WIDE_HEADROOM * link_seconds / self.run.step_seconds, limits.cap_limit())
         return measured_bits * available_steps / measured_steps if measured_steps else math.inf
-
-
-@dataclass(frozen=True)
-class OuterStepRule:
-    """Chooses the merge rule, the learning rate and the momentum."""
-
-    run: RunMeasurements
-
-    def choose(self, interval: int, features: Collection[str]) -> OuterStep:
-        """Measure the run's facts, and choose the step from them."""
-        num_rounds, effective = self.run.run_steps / interval, self._effective_learners
-        facts = RunFacts(
-            num_learners=len(self.run.active),
-            effective_learners=effective,
-            is_mostly_one=self._counts_by_speed and max(effective, self._num_like_fastest) < MOSTLY_ONE,
-            counts_by_speed=self._counts_by_speed,
-            num_rounds=num_rounds,
-            scale_max=self._scale_max if STEP_SCALING in features else 1.0,
-            has_barely_moved=self._has_barely_moved(),
-            lacks_rounds_to_whiten=self._has_too_few_rounds() or self._would_cost_rounds(),
-            is_first_of_few_rounds=self._is_first_of_few_rounds(num_rounds, features),
-        )
-        return outer_step(facts)
-
-    def boosted_gain_max(self, features: Collection[str]) -> float:
-        """Return the gain at which the mean delta moves the weights as far as one machine would on the same tokens.
-
-        It is 0 while step scaling's factor is unknown. It is also 0 with bounded influence, since one learner that
-        repeats a direction would look like a rate that is too low.
-        """
-        scale_max = self._scale_max if STEP_SCALING in features else 1.0
-        return self._effective_learners / scale_max if scale_max and not self.run.sync.bounded_influence else 0.0
-
-    def needs_whole_residual(self, momentum: float) -> bool:
-        """Whether the step is already short: the inner rate is low, or few rounds leave too little momentum.
-
-        Dropping part of the residual would shorten it further, and the learners could not make up for that.
-        """
-        return self._scale_max > 1 or 1 / (1 - momentum) < GAIN_MAX
-
-    def _is_first_of_few_rounds(self, num_rounds: float, features: Collection[str]) -> bool:
-        """A run whose link sets H does not count. Its first rounds are mostly short, and whitening them pays."""
-        if self.run.head.version or num_rounds > SHORT_RUN_ROUNDS:
-            return False
-        return AUTO_INTERVAL not in features or IntervalRule(self.run).choose()[1] != "link"
-
-    def _has_too_few_rounds(self) -> bool:
-        """Whether this round holds so much of the run that too few others could correct it."""
-        if self.run.waits_first and self.run.budget.tokens:  # a tenth of the run is near the limit, so count it exactly
-            return WHITENING_ROUNDS_MIN * sum(one.tokens for one in self.run.contributions) > self.run.budget.tokens
-        rates = [self.run.step_rates.get(one.id.learner, 1.0) for one in self.run.contributions]
-        mean_steps = self.run.run_steps * statistics.fmean(rates or [1.0])
-        return WHITENING_ROUNDS_MIN * median_of_known(one.steps for one in self.run.contributions) > mean_steps
-
-    def _would_cost_rounds(self) -> bool:
-        """Whether an outer that whitens could not make ROUNDS_MIN rounds in the time of the run's steps."""
-        if self.run.outer_seconds is None or self.run.waits_first:  # such a run waits for its rounds anyway
-            return False
-        seconds = self.run.outer_seconds * (1.0 if self._was_whitened else WHITENING_COST)
-        return ROUNDS_MIN * seconds > self.run.run_steps * self.run.step_seconds
-
-    def _has_barely_moved(self) -> bool:
-        if self.run.head.version >= EARLY_ROUNDS_MAX or self._was_whitened:
-            return False
-        return (self.run.head.version + 1) * self.run.delta_rms < WHITENING_DISTANCE
-
-    @property
-    def _effective_learners(self) -> float:
-        active = [info for info in self.run.learners if info.learner in self.run.active]
-        return effective_learners([info.tokens_per_second for info in active])
-
-    @property
-    def _counts_by_speed(self) -> bool:
-        """Whether a faster learner has more weight in the merge."""
-        return not (self.run.sync.bounded_influence or any(one.site_weight for one in self.run.learners))
-
-    @property
-    def _num_like_fastest(self) -> float:
-        """The learners' summed step rate, as a multiple of the fastest one's."""
-        return math.fsum(self.run.step_rates.get(name, 1.0) for name in self.run.active)
-
-    @property
-    def _scale_max(self) -> float:
-        """The largest factor that step scaling allows. It is above 1 if the inner rate is below the limit."""
-        return median_of_known(one.scale_max for one in self.run.learners if one.learner in self.run.active)
-
-    @property
-    def _was_whitened(self) -> bool:
-        return self.run.head.recipe is not None and self.run.head.recipe.merge_rule == WHITENED
 
 
 def _cycle_bytes(learners: Sequence[LearnerInfo]) -> list[int]:

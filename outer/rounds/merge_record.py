@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import compress, pairwise
 from typing import Final
 
+from isles.outer.rounds.fleet import Fleet
 from isles.outer.rounds.site_weights import weigh_sites
 from isles.outer.screening.outliers import OutlierDecision
 from isles.outer.weights import (
@@ -13,7 +14,6 @@ from isles.outer.weights import (
     by_name,
     fraction,
     mean_discount,
-    median_of_known,
     normalise_weights,
     num_live_or_merged,
     remaining_fraction,
@@ -21,7 +21,7 @@ from isles.outer.weights import (
     token_weight,
 )
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput, MergeRecord
-from isles.proto.rules.automatic import CODECS, WHITENED, effective_learners
+from isles.proto.rules.automatic import CODECS, WHITENED
 from isles.proto.rules.round_plan import counts_tokens_equally
 from isles.proto.run.features import AUTO_CODEC, AUTO_OUTER_STEP, PRIVATE_SITES
 from isles.proto.run.ids import Name, Version
@@ -129,9 +129,8 @@ def _add_stragglers(
 
     Under `rda`, the parts set only the length. The weights set the direction.
     """
-    training = [info for info in members if info.is_live and info.steps]
-    count = effective_learners([info.tokens_per_second for info in training])
-    room = max(ROOM_MIN, median_of_known(info.scale_max for info in training) / count - 1)
+    count, scale_max = Fleet.of(members, {one.id.learner for one in inputs})
+    room = max(ROOM_MIN, scale_max / count - 1)
     tokens = sum(one.tokens for one in compress(inputs, is_member))
     added = min(1.0, room * tokens / max(1, sum(one.tokens for one in inputs) - tokens)) / count
     shares = normalise_weights([one.weight for one in inputs])

@@ -9,6 +9,8 @@ import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from isles.outer.rounds.fleet import Fleet
+from isles.outer.rounds.gain import GAIN_USUAL
 from isles.proto.rules.automatic import WHITENED
 
 MOMENTUM_MIN: Final = 0.05
@@ -16,14 +18,8 @@ MOMENTUM_MIN: Final = 0.05
 MOMENTUM_MAX: Final = 0.7
 MOMENTUM_ROUNDS_MIN: Final = 9
 """Rounds per fragment that a run needs before momentum pays off."""
-GAIN_MAX: Final = 2.0
-"""Limit of rate / (1 - momentum), the total effect of one delta. Below four learners the limit is sqrt(M)."""
-LOW_RATE_FACTOR: Final = 20.0
-"""An inner rate this many times below the limit of step scaling counts as low on purpose. Nearer to the limit, the
-learners correct a long outer step, and need it to keep up with one machine.
-"""
 LOW_RATE_GAIN: Final = 1.2
-"""How far such a run moves, relative to one machine. It is above 1 because few long steps gain less than many short."""
+"""How far a run at a low rate moves, relative to one machine. Few long steps gain less than many short ones."""
 
 
 class OuterStep(NamedTuple):
@@ -37,11 +33,9 @@ class RunFacts:
     """What the choice depends on."""
 
     num_learners: int
-    effective_learners: float
+    fleet: Fleet
     num_rounds: float
     """Rounds per fragment, if the present interval lasted for the whole run."""
-    scale_max: float
-    """The largest factor that step scaling allows at the run's inner rate."""
     has_barely_moved: bool
     """The weights are near their start, where the directions that whitening slows matter most."""
     lacks_rounds_to_whiten: bool
@@ -52,43 +46,50 @@ class RunFacts:
     """Whether the effective learners limit the gain. Slow ones average little of a fast one's noise away."""
     is_mostly_one: bool = False
     """One learner does nearly all the work, so whitening and momentum would amplify its noise."""
+    may_boost: bool = False
+
+    @property
+    def merge_rule(self) -> str:
+        if self.num_learners == 1 or self.is_mostly_one or self.fleet.has_low_rate:
+            return "mean"
+        is_plain = self.has_barely_moved or self.lacks_rounds_to_whiten or self.is_first_of_few_rounds
+        return "rda" if is_plain else WHITENED
 
     @property
     def momentum(self) -> float:
+        """The momentum that pays off in so many rounds."""
+        if self.lacks_rounds_to_whiten and not self.has_barely_moved:  # the dominant directions would overshoot
+            return MOMENTUM_MIN
         momentum = 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / max(MOMENTUM_ROUNDS_MIN, self.num_rounds))
         return round(min(MOMENTUM_MAX, max(MOMENTUM_MIN, momentum)), 2)
 
     @property
-    def has_low_inner_rate(self) -> bool:
-        """Whether the rate is low on purpose, and step scaling makes the mean about as long as one machine's steps."""
-        return self.scale_max >= LOW_RATE_FACTOR and self.effective_learners <= GAIN_MAX * self.scale_max
+    def first_gain(self) -> float:
+        """The gain until a round has been measured. A run of few rounds could not correct the usual one."""
+        return min(GAIN_USUAL, 1 / (1 - self.momentum))
+
+    def applied(self, gain: float) -> float:
+        """Return how much of a remembered gain this round applies."""
+        if self.num_learners == 1:  # the run then follows the learner's own loop
+            return 1.0
+        if self.fleet.has_low_rate:  # the usual step would lengthen again what step scaling has lengthened
+            return min(GAIN_USUAL, LOW_RATE_GAIN * self.fleet.matching_gain)
+        count = self.fleet.effective_learners if self.counts_by_speed else self.num_learners
+        usual = min(GAIN_USUAL, math.sqrt(count))
+        if self.is_mostly_one:
+            return usual
+        boosted = min(usual * gain / GAIN_USUAL, self.fleet.matching_gain) if self.may_boost else 0.0
+        return max(min(gain, usual), boosted)
 
 
-def outer_step(run: RunFacts) -> OuterStep:
-    """Return the step of the first case that applies."""
-    if run.num_learners == 1:  # the run then follows the learner's own loop
-        return OuterStep("mean", rate=1.0, momentum=0.0)
-    if run.has_low_inner_rate:
-        return _low_rate_step(run)
-    if run.is_mostly_one:
-        return OuterStep("mean", round(math.sqrt(run.effective_learners), 2), momentum=0.0)
-    if run.has_barely_moved:
-        return _usual_step(run, "rda", run.momentum)
-    if run.lacks_rounds_to_whiten:
-        return _usual_step(run, "rda", MOMENTUM_MIN)  # more would overshoot in the dominant directions
-    if run.is_first_of_few_rounds:
-        return _usual_step(run, "rda", run.momentum)
-    return _usual_step(run, WHITENED, run.momentum)
+def outer_step(run: RunFacts, gain: float) -> OuterStep:
+    """Return the step for a remembered gain.
 
-
-def _usual_step(run: RunFacts, merge_rule: str, momentum: float) -> OuterStep:
-    """Take the rate at which the total effect of a delta, rate / (1 - momentum), stays within its limit."""
-    gain = min(GAIN_MAX, math.sqrt(run.effective_learners if run.counts_by_speed else run.num_learners))
-    return OuterStep(merge_rule, round(min(1.0, gain * (1 - momentum)), 2), momentum)
-
-
-def _low_rate_step(run: RunFacts) -> OuterStep:
-    """Take the plain mean, because the usual step would lengthen again what step scaling has lengthened."""
-    shortfall = max(1.0, run.effective_learners / run.scale_max)
-    gain = min(GAIN_MAX, LOW_RATE_GAIN * shortfall)
-    return OuterStep("mean", round(min(LOW_RATE_GAIN, gain * (1 - run.momentum)), 2), run.momentum)
+    A high rate is unstable where learners converge within a round. So the rate is at most 1 for the usual gain, and 1.4
+    for the largest, and the momentum supplies the rest.
+    """
+    gain = run.applied(gain)
+    if run.num_learners == 1 or (run.is_mostly_one and not run.fleet.has_low_rate):
+        return OuterStep(run.merge_rule, round(gain, 2), momentum=0.0)
+    rate = min(gain * (1 - run.momentum), math.sqrt(max(1.0, gain / GAIN_USUAL)))
+    return OuterStep(run.merge_rule, round(rate, 4), round(1 - rate / gain, 4))

@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from isles.outer.rounds import automatic
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import make_merge_record
+from isles.outer.rounds.momentum_history import Cosines
 from isles.outer.rounds.quorum import members_of
-from isles.outer.rounds.rate_factors import Cosines, with_factors
 from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
+from isles.outer.rounds.step_rule import OuterStepRule
 from isles.outer.rounds.step_scales import StepScales
 from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, VersionInfo
@@ -105,9 +106,8 @@ class RoundRecorder:
         recipe = automatic.complete(recipe, run)
         if AUTO_OUTER_STEP not in self.features:
             return recipe
-        gain_max = automatic.OuterStepRule(run).boosted_gain_max(self.features)
-        recipe = with_factors(
-            recipe, closed.head.recipe, closed.cosines, norms=closed.norms, progress=progress, gain_max=gain_max
+        recipe = OuterStepRule(run).complete(
+            recipe, closed.head.recipe, closed.cosines, norms=closed.norms, progress=progress
         )
         # The plain mean hardly lengthens the deltas, and one learner's run must follow its loop.
         if recipe.merge_rule == "mean":

@@ -47,6 +47,7 @@ from isles.outer.rounds.events import (
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds, updated
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import clipped
+from isles.outer.rounds.momentum_history import MomentumHistory
 from isles.outer.rounds.quorum import (
     able_learners,
     awaits_members,
@@ -56,7 +57,6 @@ from isles.outer.rounds.quorum import (
     members_of,
     num_present,
 )
-from isles.outer.rounds.rate_factors import MomentumHistory
 from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers

@@ -12,11 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from isles.outer.rounds.outer_step import LOW_RATE_FACTOR
+from isles.outer.rounds.fleet import Fleet
 from isles.outer.rounds.quorum import members_of
-from isles.outer.weights import median_of_known
 from isles.proto.messages import LearnerInfo, MergeRecord
-from isles.proto.rules.automatic import effective_learners
 
 VERSIONS_KEPT: Final = 256
 """Work on an older version is discounted to little anyway."""
@@ -30,25 +28,18 @@ class StepScales:
 
     def correct(self, recipe: MergeRecord, head_version: int, learners: Sequence[LearnerInfo]) -> MergeRecord:
         """Note the factor at the version that `recipe` makes. Beside stragglers, scale inputs that had a higher one."""
+        contributors = {one.id.learner for one in recipe.ingredients}
         if not head_version:  # a run begins without stragglers
-            self._factors[0] = _factor(learners)
+            self._factors[0] = Fleet.of(learners, contributors).step_scale
         members = members_of(learners)
-        factor = self._factors[head_version + 1] = _factor(members)
+        fleet = Fleet.of(members, contributors)
+        factor = self._factors[head_version + 1] = fleet.step_scale
         if len(self._factors) > VERSIONS_KEPT:
             del self._factors[next(iter(self._factors))]
-        if len(members) == len(learners) or median_of_known(one.scale_max for one in members) < LOW_RATE_FACTOR:
+        if len(members) == len(learners) or not fleet.has_low_rate:
             return recipe
         inputs = []
         for one in recipe.ingredients:
             excess = one.clip * self._factors.get(one.base_version, factor) / factor  # a clip has removed part of it
             inputs.append(one.changed(scale=one.scale / max(1.0, excess)))
         return recipe.changed(ingredients=tuple(inputs))
-
-
-def _factor(learners: Sequence[LearnerInfo]) -> float:
-    """Count speeds without waits, as the broker does. A learner that has none yet counts as the median."""
-    live = [one for one in learners if one.is_live]
-    rates = [one.tokens / one.steps / one.step_seconds if one.steps and one.step_seconds else 0.0 for one in live]
-    typical = median_of_known(rates) or 1.0
-    count = effective_learners([rate or typical for rate in rates])
-    return max(1.0, min(count, median_of_known(one.scale_max for one in live)))

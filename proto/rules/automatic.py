@@ -6,6 +6,7 @@ values that apply without it.
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
@@ -88,11 +89,11 @@ def effective_learners(throughputs: Collection[float]) -> float:
 
     A delta's length and its weight both grow with the throughput r, so the sum of the deltas is (sum of r)^2 / (sum of
     r^2) times their weighted mean. That is Kish's effective sample size. Rounding hides the noise of the measurements.
+    A throughput of 0 is unknown, and counts as the median.
     """
-    fastest = max(throughputs, default=0.0)
-    if not fastest:
-        return 1.0
-    shares = [throughput / fastest for throughput in throughputs]
+    known = [throughput for throughput in throughputs if throughput > 0] or [1.0]
+    typical, fastest = statistics.median(known), max(known)
+    shares = [(throughput or typical) / fastest for throughput in throughputs] or [1.0]
     return round(sum(shares) ** 2 / sum(share**2 for share in shares), 1)
 
 

@@ -29,5 +29,5 @@ def decay_lengthening(recipe: MergeRecord) -> float:
     """
     if recipe.merge_rule == "mean" or recipe.learning_rate is None or recipe.momentum is None:
         return 1.0
-    num_learners = effective_learners([one.weight for one in recipe.ingredients])
+    num_learners = effective_learners([one.weight for one in recipe.ingredients if one.weight])
     return max(1.0, recipe.learning_rate / (1 - recipe.momentum) * math.sqrt(num_learners))

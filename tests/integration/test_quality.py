@@ -53,10 +53,10 @@ def test_the_sweep_grows_for_both_sides_and_other_seeds_decide():
         (lambda patch, training: patch.setattr(training, "TASK", {**training.TASK, "heads": 4}), "task.heads was 2"),
         (lambda patch, training: patch.setitem(training.SYNC, "isles", SyncSettings(quorum=2)), "sync.quorum was 1"),
         (lambda patch, training: patch.setattr(training, "AUTOMATIC", ()), "features was"),
-        (lambda patch, _: patch.setattr("isles.outer.rounds.outer_step.GAIN_MAX", 3.0), "rules.GAIN_MAX was 2.0"),
-        (lambda patch, _: patch.setattr("isles.outer.rounds.rate_factors.RISE_MAX", 1.0), "rules.RISE_MAX was 0.3"),
+        (lambda patch, _: patch.setattr("isles.outer.rounds.outer_step.MOMENTUM_MAX", 0.5), "MOMENTUM_MAX was 0.7"),
+        (lambda patch, _: patch.setattr("isles.outer.rounds.gain.RISE_MAX", 1.0), "rules.RISE_MAX was 0.3"),
     ],
-    ids=["model", "sync", "features", "rules", "rate factors"],
+    ids=["model", "sync", "features", "rules", "gain"],
 )
 def test_a_saved_run_is_used_only_while_its_settings_are_the_same(tmp_path, monkeypatch, capsys, change, named):
     from benchmarks.convergence.results import Results, Run
@@ -201,7 +201,7 @@ def test_at_a_low_rate_step_scaling_gives_the_loss_of_one_worker_at_that_rate(mo
 
     first, alone = (loss_of("full-rank", 0.0003, DATA_PARALLEL, 1, steps) for steps in (0, 400))
     with monkeypatch.context() as without_boost:
-        without_boost.setattr("isles.outer.rounds.rate_factors.ADDED_GAIN_MAX", 0.0)
+        without_boost.setattr("isles.outer.rounds.gain.RISE_MAX", 0.0)
         assert loss_of("full-rank", 0.0003, UNSCALED, 4, 400) > loss_ceiling(first, alone, 0.2)
     assert loss_of("full-rank", 0.0003, UNSCALED, 4, 400) > loss_ceiling(first, alone, 0.1)  # the boost is not enough
     for num_learners in (2, 4, 8):
@@ -218,7 +218,7 @@ def test_the_boost_does_no_harm_to_a_tuned_run_with_rounds_of_three_steps(monkey
         Sources(None, None, "", ROOT),
     )
     boosted = train(trial, sources).loss
-    monkeypatch.setattr("isles.outer.rounds.rate_factors.ADDED_GAIN_MAX", 0.0)
+    monkeypatch.setattr("isles.outer.rounds.gain.RISE_MAX", 0.0)
     assert boosted < 1.02 * train(trial, sources).loss
 
 

@@ -8,7 +8,8 @@ from typing import Final
 
 from isles.ops.planning.capacity.model import GIGA, merge_seconds, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
-from isles.outer.rounds.automatic import CodecRule, IntervalRule, OuterStepRule, RunMeasurements
+from isles.outer.rounds.automatic import CodecRule, IntervalRule, RunMeasurements
+from isles.outer.rounds.step_rule import OuterStepRule
 from isles.proto.messages import LearnerInfo, SyncCosts, Timing, VersionInfo
 from isles.proto.rules.automatic import AUTOMATIC, CODECS, WHITENED
 from isles.proto.rules.lead import run_seconds
@@ -154,7 +155,7 @@ def _whitens(settings: PlanSettings, progress: float, codec: str, interval: int)
     run = planned_round(settings, progress, codec, is_whitened=False)
     rate = settings.learning_rate * min(settings.sites, _scale_max(settings)) or math.inf
     head = run.head.changed(version=max(1, int(progress * settings.run_steps / interval)))
-    rule, _, _ = OuterStepRule(replace(run, head=head, delta_rms=rate * interval)).choose(interval, AUTOMATIC)
+    rule = OuterStepRule(replace(run, head=head, delta_rms=rate * interval)).facts(interval, AUTOMATIC).merge_rule
     return rule == WHITENED
 
 

@@ -2,9 +2,10 @@
 
 import pytest
 
-from isles.outer.rounds.automatic import JITTER_SECONDS, IntervalRule, OuterStepRule, RunMeasurements
+from isles.outer.rounds.automatic import JITTER_SECONDS, IntervalRule, RunMeasurements
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge, PayloadScreened
 from isles.outer.rounds.state_machine import RoundStateMachine
+from isles.outer.rounds.step_rule import OuterStepRule
 from isles.proto.rules.automatic import AUTOMATIC, without_fixed
 from isles.proto.run.features import PRIVATE_SITES, merge_features
 from isles.proto.run.record import Budget, SyncSettings
@@ -185,10 +186,9 @@ def test_the_choices_are_the_same_in_a_round_that_the_slow_learners_miss(
     run = SyncSettings(), Budget(tokens=tokens), make_head(9, tokens_total=tokens // 2)
     full, partial = (RunMeasurements(*run, merged, learners) for merged in (rows, rows[:1]))
     assert IntervalRule(full).choose() == IntervalRule(partial).choose() == (10, "schedule")
-    assert OuterStepRule(full).choose(40, merge_features(AUTOMATIC)) == OuterStepRule(partial).choose(
-        40, merge_features(AUTOMATIC)
-    )
-    assert OuterStepRule(partial).choose(40, merge_features(AUTOMATIC)).merge_rule == "whitened"
+    facts = [OuterStepRule(one).facts(40, merge_features(AUTOMATIC)) for one in (full, partial)]
+    assert facts[0] == facts[1]
+    assert facts[1].merge_rule == "whitened"
 
 
 def test_a_last_round_does_not_wait_for_a_drained_learner_and_merges_the_same(make_harness, rows, learners):

@@ -1,10 +1,11 @@
-"""The brake and the boost, as the rounds of one fragment record them. The usual step has rate 0.6 and momentum 0.7."""
+"""The gain, as the rounds of one fragment record them. The usual step has rate 0.6 and momentum 0.7."""
 
 from itertools import pairwise
 
 import numpy as np
 import pytest
 
+from isles.outer.merge.nesterov import residual_share
 from isles.outer.rounds.events import LeaseGranted, Merge, Merged, NewBlobs, PayloadScreened
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.outer.screening.sketch import MOMENTUM_SKETCH_VALUES, momentum_sketch
@@ -28,6 +29,10 @@ def oscillating(version):
 
 def noise(version):
     return np.random.default_rng(1 + version).standard_normal(SIZE, np.float32)
+
+
+def turning(version):
+    return np.cos(version / 3.5) * DIRECTION + np.sin(version / 3.5) * noise(0)
 
 
 class Fragment:
@@ -69,6 +74,10 @@ class Fragment:
         self.harness.handle(Committed(fragment=0, version=self.version))
         return self.recipe
 
+    def lengthen_rounds(self, steps=120):
+        """Leave the run fewer than ten rounds."""
+        self.rows = [one.changed(steps=steps, tokens=TOKENS) for one in self.rows]
+
     def run(self, gradient_at, num_rounds, progress=0.3):
         return [self.commit(gradient_at(self.version), progress) for _ in range(num_rounds)]
 
@@ -88,6 +97,10 @@ def factors(recipe):
     return recipe.brake, recipe.boost
 
 
+def gain_of(recipe):
+    return pytest.approx(recipe.learning_rate / (1 - recipe.momentum), abs=0.01)
+
+
 def test_unrelated_gradients_keep_the_usual_rate(start):
     assert {(one.learning_rate, *factors(one)) for one in start().run(noise, 30)} == {(0.6, 1, 1)}
 
@@ -101,24 +114,26 @@ def test_an_oscillation_is_braked_at_once_and_released_slowly(start):
     assert brakes[-1] == 1
 
 
-def test_a_smaller_gain_is_braked_only_to_its_inverse(start):
-    braked = start(count=2).run(oscillating, 8)[-1]
-    assert braked.learning_rate / (1 - braked.momentum) == pytest.approx(1 / 1.4, abs=0.001)
+def test_two_learners_are_braked_to_the_same_gain(start):
+    assert gain_of(start(count=2).run(oscillating, 8)[-1]) == 0.8
+
+
+def test_a_run_of_few_rounds_is_braked_only_to_the_inverse_of_its_first_gain(start):
+    fragment = start()
+    fragment.lengthen_rounds()
+    assert gain_of(fragment.run(oscillating, 8)[-1]) == 0.95
 
 
 def test_a_persistent_direction_is_boosted_until_it_ends(start):
     fragment = start()
     recipes = fragment.run(persistent, 10)
-    assert [one.boost for one in recipes] == [1] * 6 + [1.35, 1.822, 2, 2]
+    assert [one.boost for one in recipes] == [1] * 6 + [1.35, 1.823, 2, 2]
     assert (recipes[-1].learning_rate, recipes[-1].momentum) == (1.2, 0.7)
     assert factors(fragment.run(noise, 12)[-1]) == (1, 1)
 
 
 @pytest.mark.parametrize(("steps", "boost"), [(48, 1), (60, 2)])
 def test_long_rounds_need_to_keep_their_direction_only_for_two(start, steps, boost):
-    def turning(version):
-        return np.cos(version / 3.5) * DIRECTION + np.sin(version / 3.5) * noise(0)
-
     fragment = start()
     fragment.rows = [one.changed(steps=steps) for one in fragment.rows]
     assert fragment.run(turning, 20)[-1].boost == boost
@@ -140,13 +155,33 @@ def test_one_short_round_leaves_the_boost_as_it_is(start):
 
 def test_a_run_with_few_rounds_is_boosted_sooner_and_through_its_momentum(start):
     fragment = start()
-    fragment.rows = [one.changed(steps=120, tokens=TOKENS) for one in fragment.rows]
+    fragment.lengthen_rounds()
     recipes = fragment.run(persistent, 6)
-    gains = [one.learning_rate / (1 - one.momentum) for one in recipes]
-    assert gains == pytest.approx([1.05] * 3 + [1.92, 3.05, 3.05], abs=0.01)
-    assert max(one.learning_rate for one in recipes) == 1.4
-    last = fragment.run(noise, 8)[-1]
-    assert (last.learning_rate, last.momentum) == (1, 0.05)
+    assert list(map(gain_of, recipes)) == [1.05] * 3 + [2, 3.64, 4]
+    assert [one.learning_rate for one in recipes] == [1] * 4 + [1.3485, 1.4142]
+    last = fragment.run(noise, 12)[-1]
+    assert (last.learning_rate, last.momentum) == (1, 0.5)
+
+
+@pytest.mark.parametrize(("gradient_at", "gain"), [(noise, 2), (persistent, 4)])
+def test_a_longer_interval_leaves_the_gain_as_it_is(start, gradient_at, gain):
+    fragment = start()
+    assert gain_of(fragment.run(gradient_at, 10)[-1]) == gain
+    fragment.lengthen_rounds()
+    assert [gain_of(one) for one in fragment.run(gradient_at, 5, progress=0.6)] == [gain] * 5
+
+
+@pytest.mark.parametrize(("steps", "gain"), [(10, 2), (20, 4)])
+def test_few_rounds_need_to_keep_their_direction_only_for_two_unless_they_are_short(start, steps, gain):
+    fragment = start()
+    fragment.lengthen_rounds(steps)
+    assert gain_of(fragment.run(turning, 30)[-1]) == gain
+
+
+def test_a_step_that_is_too_short_keeps_the_whole_residual(start):
+    fragment = start(scale_max=4)  # step scaling leaves no room for a boost
+    assert residual_share(fragment.run(noise, 8)[-1]) == 0.5
+    assert residual_share(fragment.run(persistent, 10)[-1]) == 1
 
 
 @pytest.mark.parametrize("progress", [0.05, 0.6])
@@ -158,7 +193,7 @@ def test_the_boost_does_not_rise_early_or_late_in_a_run(start, progress):
     ("fleet", "boost"),
     [
         ({"count": 16}, 2),
-        ({"count": 2}, 1.429),  # a gain of 2, as for the sum of both deltas
+        ({"count": 2}, 1.414),  # a gain of 2, as for the sum of both deltas
         ({"count": 4, "scale_max": 1.6}, 1.25),
         ({"count": 4, "scale_max": 4}, 1),
         ({"count": 8, "scale_max": 2000}, 1),  # the rate of DPO
@@ -170,7 +205,7 @@ def test_the_boost_moves_no_further_than_one_machine(start, fleet, boost):
     assert start(**fleet).run(persistent, 12)[-1].boost == boost
 
 
-@pytest.mark.parametrize(("norm", "boost"), [(1.9, 1.731), (2.1, 1)])
+@pytest.mark.parametrize(("norm", "boost"), [(1.9, 1.732), (2.1, 1)])
 def test_a_delta_that_outweighs_all_others_gets_no_boost(start, norm, boost):
     fragment = start(count=3)
     fragment.norms["l0"] = norm
@@ -188,6 +223,32 @@ def test_the_boost_falls_in_the_round_in_which_learners_have_left(start):
     assert (recipe.learning_rate, *factors(recipe)) == (1, 1, 1)
 
 
+@pytest.mark.parametrize("num_left", [1, 2])
+@pytest.mark.parametrize(("gradient_at", "gain"), [(persistent, 4), (oscillating, 0.8)])
+def test_late_rounds_with_fewer_learners_leave_the_gain_as_it_is(start, num_left, gradient_at, gain):
+    fragment = start()
+    fragment.run(gradient_at, 10)
+    learners, rows = fragment.learners, fragment.rows
+    fragment.learners, fragment.rows = learners[:num_left], rows[:num_left]
+    assert gain_of(fragment.run(gradient_at, 2, progress=0.56)[-1]) == (min(gain, 2) if num_left == 2 else 1)
+    fragment.learners, fragment.rows = learners, rows
+    assert gain_of(fragment.commit(gradient_at(fragment.version), progress=0.6)) == gain
+
+
+def test_a_stored_run_continues_from_its_two_factors(start):
+    fragment = start()
+    fragment.recipe = fragment.commit(DIRECTION).changed(boost=1.5)
+    fragment.restart()
+    assert [gain_of(one) for one in fragment.run(noise, 2, progress=0.6)] == [3, 3]
+
+
+def test_the_last_work_of_learners_that_have_left_keeps_the_step_of_a_low_rate(start):
+    fragment = start(scale_max=100)
+    fragment.learners = [one.changed(is_live=False) for one in fragment.learners]
+    recipe = fragment.commit(DIRECTION)
+    assert (recipe.merge_rule, gain_of(recipe)) == ("mean", 1.2)
+
+
 @pytest.mark.parametrize("gradient_at", [persistent, oscillating])
 @pytest.mark.parametrize("fleet", [{"count": 1}, {"features": (AUTO_INTERVAL,)}])
 def test_one_learner_and_a_fixed_step_get_no_factor(start, fleet, gradient_at):
@@ -201,7 +262,7 @@ def test_a_new_outer_continues_from_the_recorded_factors(start, gradient_at, num
     fragment.restart()
     recipes = fragment.run(gradient_at, 7)
     assert {factors(one) for one in recipes[:3]} == {last} != {(1, 1)}
-    assert factors(recipes[-1]) in ((1, pytest.approx(1.822)), (0.4, 1))
+    assert factors(recipes[-1]) in ((1, pytest.approx(1.823)), (0.4, 1))
 
 
 def test_a_rollback_forgets_the_factors_and_the_momenta(start):
