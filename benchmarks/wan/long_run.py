@@ -7,7 +7,8 @@ long. All use Muon, and one machine also tries AdamW. One machine and data paral
 decay. isles trains in real processes with those of one machine, which is what users bring.
 
 Allow about two hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
-run failed, or if isles is no faster than the best single machine at the full size. Training requires Linux and root.
+run failed, or if isles is no faster than the best single machine at the full size. Training requires Linux, root, and
+Debian 12's libpython3.11-stdlib, which is the text.
 `--json benchmarks/wan/long_run.json --minutes 0` shows the published runs.
 """
 

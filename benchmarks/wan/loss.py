@@ -51,10 +51,13 @@ from benchmarks.wan.loss_study import FLEETS, ROWS, Study
 from isles.ops.terminal.plotting import check_plot
 from isles.proto.runtime.cores import available_cores
 
-SHORT: Final = Job(learners=2, steps=64, pace_seconds=0.1, rate=0.008, layers=2, width=16, context=16, points=4)
+SHORT: Final = Job(
+    learners=2, steps=64, pace_seconds=0.1, rate=0.008, layers=2, width=16, context=16, points=4, library=""
+)
 SEARCH_DIVISOR: Final = 4
 FLAGS: Final = {
-    "text": "text file; without it, Python's standard library",
+    "text": "text file, instead of a standard library",
+    "library": "folder of the standard library that is the text; the published runs have that of Debian 12",
     "steps": "steps of each machine; one machine takes those of all",
     "pace_seconds": "length of a step; about four times its CPU time on two cores",
     "megabits": "rate of each link",

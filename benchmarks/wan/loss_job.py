@@ -70,6 +70,8 @@ class Job:
     weight_decay: float = 0.1
     seed: int = 2
     text: str = ""
+    library: str = "/usr/lib/python3.11"
+    """The standard library that is the text, unless there is a file. That of this Python if empty."""
     layers: int = 5
     width: int = 256
     heads: int = 4

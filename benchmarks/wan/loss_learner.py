@@ -11,6 +11,7 @@ import json
 import math
 import os
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -38,15 +39,21 @@ from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.learner.sync import costs
 from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.trainer.data.corpus import library_paths, standard_library
 from isles.workers.trainer.tasks.gpt import GPTTask
 
 POLL_SECONDS: Final = 0.1
 
 
 def make_task(job: Job) -> GPTTask:
-    text = Path(job.text) if job.text else None
     shape = {"layers": job.layers, "heads": job.heads, "context": job.context}
-    task = gpt_task(text, job.rate, job.optimizer, job.width, weight_decay=job.weight_decay, **shape)
+    library = Path(job.library or standard_library()).absolute()
+    with tempfile.TemporaryDirectory() as folder:
+        for path in () if job.text else library_paths(library):
+            Path(folder, path).parent.mkdir(parents=True, exist_ok=True)
+            Path(folder, path).symlink_to(library / path)
+        text = Path(job.text or folder)
+        task = gpt_task(text, job.rate, job.optimizer, job.width, weight_decay=job.weight_decay, **shape)
     return cast("GPTTask", task)
 
 

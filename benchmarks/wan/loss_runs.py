@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import os
-import platform
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -65,7 +64,7 @@ class Runs:
         self.results: dict[str, Result] = {}
         self._failures: dict[str, RunError] = {}
         self._lock = threading.Lock()
-        self._settings = {**asdict(base), "python": platform.python_version()}  # its library is the text
+        self._settings = asdict(base)
         if path and path.exists():
             saved = json.loads(path.read_text())
             if asdict(Job()) | saved["settings"] != self._settings:  # a setting that it lacks had its default
@@ -77,7 +76,7 @@ class Runs:
     def read(cls, path: Path) -> Self:
         """Open a file from any machine, without training or writing."""
         saved = json.loads(path.read_text())
-        runs = cls(Job(**{name: value for name, value in saved["settings"].items() if name != "python"}), None)
+        runs = cls(Job(**saved["settings"]), None)
         runs.results, runs.deadline = saved["results"], -math.inf
         return runs
 

@@ -107,14 +107,13 @@ def test_a_best_rate_between_two_tied_ones_is_found(name):
         ({"intervals": [(20, "link"), (20, "overhead")]}, "the share of rounds whose H the link set is 0.5"),
     ],
 )
-def test_the_command_judges_a_file_of_any_python_without_changing_it(tmp_path, monkeypatch, capsys, change, failure):
+def test_the_command_judges_a_file_without_changing_it(tmp_path, monkeypatch, capsys, change, failure):
     from benchmarks.wan import loss
 
     path, ours = tmp_path / "runs.json", {"curve": [(800, 1.75)], **change}
     study = make_study(path, lambda job: modelled(job) | (ours if job.method == "isles" else {}))
     assert loss.measure(study, ["data-parallel-2", "isles-2"])
     saved = path.read_bytes()
-    monkeypatch.setattr("platform.python_version", lambda: "3.99.0")
     monkeypatch.setattr("signal.signal", lambda *_: None)
     monkeypatch.setattr(sys, "argv", ["loss.py", f"--json={path}", "--minutes=0"])
     assert loss.main() == (1 if failure else 0)
@@ -211,7 +210,7 @@ def test_the_full_size_gets_the_fragments_of_a_large_model_and_has_enough_text()
     from benchmarks.wan.loss_learner import make_task, sync_of
     from isles.proto.rules.sizing import STREAMED_FRAGMENTS, choose_num_fragments
 
-    job, task = Job(), make_task(Job())
+    job, task = Job(), make_task(Job(library=""))
     sizes = [one.numel() for one in task.build_model(0).parameters()]
     assert not sync_of(job).model_fields_set
     assert choose_num_fragments(sizes, sync_of(job)) == STREAMED_FRAGMENTS
@@ -227,7 +226,7 @@ def test_a_miniature_of_isles_learns(fixed):
     from benchmarks.wan.loss_job import Job
     from benchmarks.wan.loss_sites import run_job
 
-    job = Job(method="simulated", learners=2, steps=6, context=4, pace_seconds=2.0, **fixed)
+    job = Job(method="simulated", library="", learners=2, steps=6, context=4, pace_seconds=2.0, **fixed)
     assert run_job(job)["curve"][-1][1] < math.log(256) - 0.3
 
 
