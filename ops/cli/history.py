@@ -30,8 +30,8 @@ TEXT: Final = """List the newest versions of each fragment, and rejected contrib
 
 RUN is a run folder, store folder or index URL, running or stopped. `waited` is the time from the first contribution
 to the merge. `stale` is the mean age of the contributions' base, in versions. `kept` is `inputs` if `isles replay` can
-recompute the version, and `checkpoint` if its full state is stored. `lr` is the outer rate. A `brake` or `boost` after it
-is the factor by which measurements have changed the step.
+recompute the version, and `checkpoint` if its full state is stored. `lr` is the outer rate. A `brake` or `boost`
+after it is the factor by which measurements have changed the step.
 """
 
 
