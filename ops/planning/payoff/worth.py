@@ -38,7 +38,7 @@ SHORT_RUNS: Final[Mapping[int, Mapping[int, Mapping[int, tuple[float, float]]]]]
 LONG_STEPS: Final = 3200
 LONG_RUNS: Final[Mapping[int, Mapping[int, float]]] = {1: {4: 5.34, 8: 12.58}, 48: {4: 4.31, 8: 6.34}}
 """The same for one workload with `LONG_STEPS`. One machine's weight decay was not tuned, so these are upper ends."""
-TUNED_WORTH: Final = 2.34
+TUNED_WORTH: Final = 2.76
 """The lowest worth of four real workers on a slow link against a tuned machine. It scales the lower ends."""
 STEPS_MIN: Final = 10
 """With so few steps, workers are taken to be worth only one machine."""

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from isles.ops.planning.payoff.worth import LONG_RUNS, LONG_STEPS, SHORT_RUNS, worth
+from isles.ops.planning.payoff.worth import LONG_RUNS, LONG_STEPS, SHORT_RUNS, TUNED_WORTH, worth
 from support.manual import ROOT
 
 
@@ -36,3 +36,12 @@ def test_the_tables_are_those_of_the_committed_results(monkeypatch):
     for link, count in product(LINKS.values(), (4, 8)):
         found = long.measure(Cell("deep-gpt", count, LONG_STEPS, link)).worth
         assert LONG_RUNS[link.model_steps][count] == pytest.approx(found, abs=0.006)
+
+
+def test_the_lower_end_is_that_of_the_worst_real_run(monkeypatch):
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.wan.long_run import RECIPE, LongStudy, Runs
+
+    study = LongStudy(Runs.read(ROOT / "benchmarks/wan/long_run.json"), RECIPE.steps)
+    seconds = min(study.speed_up_over_best(row)[0] * row.seconds for row in study.real_runs())
+    assert pytest.approx(seconds / RECIPE.pace_seconds / RECIPE.steps, abs=0.006) == TUNED_WORTH
