@@ -67,14 +67,15 @@ class Evidence:
         near, far = self.cosines
         if self.is_dominated:
             return min(near, 0.0) - BOOST_COSINE
+        unconfirmed = _discounted(near - BOOST_COSINE, BOOST_COSINE)
         if far is None:
-            return _discounted(near - BOOST_COSINE, BOOST_COSINE)
-        # Five of few rounds turn at any rate. So `near` decides, if the inner momentum fades within a round.
-        if self.first_gain < GAIN_USUAL and self.steps >= 4 * SHORT_ROUND_STEPS:
-            return near - BOOST_COSINE / 2
-        if self.steps >= LONG_ROUND_STEPS:
-            far = max(far, near - BOOST_COSINE)
-        return min(near - BOOST_COSINE, _discounted(far - BOOST_COSINE, 1 - self.steps / SHORT_ROUND_STEPS))
+            return unconfirmed
+        # Few rounds cannot wait for strong evidence. Weak evidence counts if the inner momentum fades within a round.
+        is_urgent = self.first_gain < GAIN_USUAL and self.steps >= 4 * SHORT_ROUND_STEPS
+        threshold = BOOST_COSINE / 2 if is_urgent else BOOST_COSINE
+        confirmed = min(near - threshold, _discounted(far - threshold, 1 - self.steps / SHORT_ROUND_STEPS))
+        # Late versions raise `near` at any rate, so a negative `far` overrules it.
+        return max(confirmed, unconfirmed) if self.steps >= LONG_ROUND_STEPS and far > 0 else confirmed
 
 
 def next_gain(gain: float, seen: Evidence) -> float:

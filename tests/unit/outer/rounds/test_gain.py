@@ -7,6 +7,8 @@ import pytest
 
 from isles.outer.merge.nesterov import residual_share
 from isles.outer.rounds.events import LeaseGranted, Merge, Merged, NewBlobs, PayloadScreened
+from isles.outer.rounds.gain import Evidence, next_gain
+from isles.outer.rounds.momentum_history import Cosines
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.outer.screening.sketch import MOMENTUM_SKETCH_VALUES, momentum_sketch
 from isles.proto.messages import Committed
@@ -171,11 +173,18 @@ def test_a_longer_interval_leaves_the_gain_as_it_is(start, gradient_at, gain):
     assert [gain_of(one) for one in fragment.run(gradient_at, 5, progress=0.6)] == [gain] * 5
 
 
-@pytest.mark.parametrize(("steps", "gain"), [(10, 2), (20, 4)])
-def test_few_rounds_need_to_keep_their_direction_only_for_two_unless_they_are_short(start, steps, gain):
-    fragment = start()
-    fragment.lengthen_rounds(steps)
-    assert gain_of(fragment.run(turning, 30)[-1]) == gain
+@pytest.mark.parametrize(("steps", "first_gain", "rises"), [(20, 1.5, True), (10, 1.5, False), (20, 2, False)])
+def test_only_few_rounds_that_are_not_short_are_boosted_on_weak_evidence(steps, first_gain, rises):
+    seen = Evidence(Cosines(0.06, 0.06), steps, progress=0.3, first_gain=first_gain, is_dominated=False)
+    assert (next_gain(2, seen) > 2) == rises
+
+
+@pytest.mark.parametrize("steps", [20, 100])
+@pytest.mark.parametrize("first_gain", [1.5, 2])
+def test_a_slow_oscillation_ends_the_boost_although_neighbouring_rounds_agree(steps, first_gain):
+    """As in a recommender whose versions arrive a round late."""
+    seen = Evidence(Cosines(0.45, -0.2), steps, progress=0.3, first_gain=first_gain, is_dominated=False)
+    assert next_gain(4, seen) == 2
 
 
 def test_a_step_that_is_too_short_keeps_the_whole_residual(start):
