@@ -77,6 +77,10 @@ WORKLOADS: Final = (
     # H grows to a twentieth of the run, because synchronising costs the workers time
     case("growing-low-rate", "tiny", 0.002, optimizer="muon", num_steps=800, round_time=COSTLY),
     case("growing-tuned", "tiny", 0.012, optimizer="muon", num_steps=800, round_time=COSTLY),
+    # The same low rate, on a link that leaves the run a dozen rounds
+    case(
+        "few-rounds-low-rate", "tiny", 0.002, optimizer="muon", num_steps=800, round_time=RoundTime(0.5, 0.5, 0.2, 55)
+    ),
     # At a low rate, all workers but one are killed after 55 % of the tokens, and return for the last 40 %
     case("late-failure", "factorisation", 0.004, num_steps=300, disturbance=RESTART),
     # Long runs, for which a higher decay stands in. Rate x decay x steps is 5.4, with SGD's over 1 - momentum.

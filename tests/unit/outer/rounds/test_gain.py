@@ -33,10 +33,6 @@ def noise(version):
     return np.random.default_rng(1 + version).standard_normal(SIZE, np.float32)
 
 
-def turning(version):
-    return np.cos(version / 3.5) * DIRECTION + np.sin(version / 3.5) * noise(0)
-
-
 class Fragment:
     """Commits versions through a state machine, and keeps their head and momentum as a store does."""
 
@@ -134,11 +130,11 @@ def test_a_persistent_direction_is_boosted_until_it_ends(start):
     assert factors(fragment.run(noise, 12)[-1]) == (1, 1)
 
 
-@pytest.mark.parametrize(("steps", "boost"), [(48, 1), (60, 2)])
-def test_long_rounds_need_to_keep_their_direction_only_for_two(start, steps, boost):
-    fragment = start()
-    fragment.rows = [one.changed(steps=steps) for one in fragment.rows]
-    assert fragment.run(turning, 20)[-1].boost == boost
+@pytest.mark.parametrize(("steps", "rises"), [(48, False), (60, True)])
+@pytest.mark.parametrize("far", [None, 0.02])
+def test_long_rounds_need_to_keep_their_direction_only_for_two(steps, rises, far):
+    seen = Evidence(Cosines(0.3, far), steps, progress=0.3, first_gain=2, is_dominated=False)
+    assert (next_gain(2, seen) > 2) == rises
 
 
 @pytest.mark.parametrize(("steps", "share", "boost"), [(3, 0.3, 1), (10, 0.3, 2), (3, 3, 2)])
