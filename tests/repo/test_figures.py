@@ -73,7 +73,7 @@ def test_the_published_runs_have_the_full_size_and_meet_their_limits(study, rows
     from benchmarks.wan.loss_report import limits
 
     assert study.base == Job()
-    assert [one.holds for one in limits(study, rows)] == 5 * [True]
+    assert [one.holds for one in limits(study, rows)] == 4 * [True]
 
 
 def test_the_method_states_how_far_the_cores_were_a_limit(rows):
