@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 
 import numpy as np
 import pytest
@@ -85,7 +86,7 @@ def test_json_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
         (("--days", "2", "--", "python"), "--days plans without a trial"),
         (("--parameters", "1B", "--workers", "2"), "--parameters plans without a trial"),
         (("--sites", "3", "--workers", "2"), "Leave out --workers and --hosts"),
-        (("--batch-size", "2", "--", "python"), "applies only to the built-in worker"),
+        (("--batch-size", "2", "--", sys.executable), "applies only to the built-in worker"),
         (("--sites", "0"), "must be a whole number from 1 to 1024"),
         (("--codec-up", "zip"), "codec_up"),
         (("--plot", "figure.pdf"), "ends with .png or .svg"),
