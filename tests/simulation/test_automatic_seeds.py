@@ -4,7 +4,7 @@ import pytest
 
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.simulator import Simulator
-from isles.outer.rounds import automatic
+from isles.outer.rounds.step_rule import OuterStepRule
 from isles.proto.rules.automatic import AUTOMATIC, INTERVAL_MIN
 
 WITH_CAP = 24
@@ -12,19 +12,19 @@ WITH_CAP = 24
 
 @pytest.mark.long
 def test_learners_follow_a_changing_interval_and_lose_nothing(monkeypatch):
-    step, complete, used, records, costs = LearnerActor.step, automatic.complete, set(), [], []
+    step, complete, used, records, costs = LearnerActor.step, OuterStepRule.complete, set(), [], []
 
     def watch_step(self, now):
         step(self, now)
         used.add(self.session.interval_steps)
 
-    def watch_round(record, run):
-        costs.extend(one.costs for one in run.learners)
-        records.append(complete(record, run))
+    def watch_round(rule, *arguments, **options):
+        costs.extend(one.costs for one in rule.run.learners)
+        records.append(complete(rule, *arguments, **options))
         return records[-1]
 
     monkeypatch.setattr(LearnerActor, "step", watch_step)
-    monkeypatch.setattr(automatic, "complete", watch_round)
+    monkeypatch.setattr(OuterStepRule, "complete", watch_round)
     simulator = Simulator(WITH_CAP)
     assert "H automatic, cap" in str(simulator.scenario)
     assert not simulator.run().fault

@@ -64,15 +64,17 @@ def test_the_average_forgets_its_start_by_the_runs_steps(loop_cluster, kind, int
     loops = [iter(one.learner.steps(400)) for one in turns]
 
     def run(script, _):
-        for number, _step in enumerate(loops[turns.index(script)], 1):
+        averaged_at = 0
+        for number, step in enumerate(loops[turns.index(script)], 1):
             script.train()
             if number % interval == 0:
                 script.average(DECAY**interval)
-        return 1 - script.weight.mean().item(), number
+                averaged_at = step
+        return (1 - script.weight.mean().item()) / DECAY**averaged_at, number
 
     remaining = [share for share, num_steps in together(turns, run) if num_steps > 4 * interval + 16]
     assert remaining
-    assert remaining == pytest.approx([DECAY**400] * len(remaining), rel=0.3)
+    assert remaining == pytest.approx([1] * len(remaining), rel=0.3)
 
 
 @pytest.mark.parametrize("kind", ["module", "dict", "swa"])

@@ -93,6 +93,7 @@ def test_a_seed_after_the_start_changes_neither_an_evaluation_nor_who_draws_whic
 
 
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1, "persistent_workers": True}])
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # the loader forks
 def test_a_generator_that_is_seeded_for_each_epoch_gives_each_worker_its_own_orders(cluster, options):
     orders = set()
     for name in "ab":

@@ -54,6 +54,7 @@ def test_each_epoch_trains_each_row_once_and_all_end_on_the_final_weights(loop_c
     [({}, [8, 5, 4]), ({"drop_last": True}, [8, 8]), ({"num_workers": 1}, [8, 5, 4])],
     ids=["no tiny batch", "drop_last", "prefetching"],
 )
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # the loader forks
 def test_a_lone_worker_has_the_batches_of_one_machine(loop_cluster, options, sizes):
     epochs, _ = train(Script(loop_cluster), loader(17, **options), 3)
     assert [(epoch, list(map(len, own))) for epoch, own in epochs] == [(epoch, sizes) for epoch in range(3)]
