@@ -83,7 +83,9 @@ def next_gain(gain: float, seen: Evidence) -> float:
 
     It rises while the direction persists, and falls while the step oscillates. Otherwise it returns to the usual one.
     """
-    boosted = gain * math.exp(min(seen.rise_max, BOOST_SPEED * seen.persistence))
+    # The cosines lag, so a quick rise overshoots. A run of many rounds has the time for a slower one.
+    is_careful = gain >= GAIN_USUAL and seen.first_gain == GAIN_USUAL
+    boosted = gain * math.exp(min(seen.rise_max / (2 if is_careful else 1), BOOST_SPEED * seen.persistence))
     gain = max(boosted, min(gain, GAIN_USUAL))
     if gain <= GAIN_USUAL:
         release = RELEASE_MAX if seen.allows_rise else 0.0

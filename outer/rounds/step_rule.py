@@ -57,8 +57,8 @@ class OuterStepRule:
             known = next_gain(known or facts.first_gain, seen)
         gain = known or facts.first_gain
         step, factor = outer_step(facts, gain), round(facts.applied(gain) / facts.applied(facts.first_gain), 3)
-        # Dropping part of the residual would shorten a step that is already short.
-        is_short = facts.first_gain < GAIN_USUAL or gain > GAIN_USUAL
+        # Dropping part of the residual would shorten a step that is short, and that a boost cannot lengthen enough.
+        is_short = facts.first_gain < GAIN_USUAL or (gain > GAIN_USUAL and facts.fleet.step_scale > 1)
         return recipe.changed(
             merge_rule=step.merge_rule,
             learning_rate=step.rate,

@@ -203,7 +203,7 @@ def test_at_a_low_rate_step_scaling_gives_the_loss_of_one_worker_at_that_rate(mo
     with monkeypatch.context() as without_boost:
         without_boost.setattr("isles.outer.rounds.gain.RISE_MAX", 0.0)
         assert loss_of("full-rank", 0.0003, UNSCALED, 4, 400) > loss_ceiling(first, alone, 0.2)
-    assert loss_of("full-rank", 0.0003, UNSCALED, 4, 400) > loss_ceiling(first, alone, 0.1)  # the boost is not enough
+    assert loss_of("full-rank", 0.0003, UNSCALED, 4, 400) > loss_ceiling(first, alone, 0.05)  # the boost is not enough
     for num_learners in (2, 4, 8):
         assert loss_of("full-rank", 0.0003, ISLES, num_learners, 400) < loss_ceiling(first, alone, 0.05)
 

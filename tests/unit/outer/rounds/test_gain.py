@@ -124,8 +124,8 @@ def test_a_run_of_few_rounds_is_braked_only_to_the_inverse_of_its_first_gain(sta
 
 def test_a_persistent_direction_is_boosted_until_it_ends(start):
     fragment = start()
-    recipes = fragment.run(persistent, 10)
-    assert [one.boost for one in recipes] == [1] * 6 + [1.35, 1.823, 2, 2]
+    recipes = fragment.run(persistent, 11)
+    assert [one.boost for one in recipes] == [1] * 6 + [1.162, 1.35, 1.569, 1.823, 2]
     assert (recipes[-1].learning_rate, recipes[-1].momentum) == (1.2, 0.7)
     assert factors(fragment.run(noise, 12)[-1]) == (1, 1)
 
@@ -164,7 +164,7 @@ def test_a_run_with_few_rounds_is_boosted_sooner_and_through_its_momentum(start)
 @pytest.mark.parametrize(("gradient_at", "gain"), [(noise, 2), (persistent, 4)])
 def test_a_longer_interval_leaves_the_gain_as_it_is(start, gradient_at, gain):
     fragment = start()
-    assert gain_of(fragment.run(gradient_at, 10)[-1]) == gain
+    assert gain_of(fragment.run(gradient_at, 11)[-1]) == gain
     fragment.lengthen_rounds()
     assert [gain_of(one) for one in fragment.run(gradient_at, 5, progress=0.6)] == [gain] * 5
 
@@ -187,6 +187,7 @@ def test_a_step_that_is_too_short_keeps_the_whole_residual(start):
     fragment = start(scale_max=4)  # step scaling leaves no room for a boost
     assert residual_share(fragment.run(noise, 8)[-1]) == 0.5
     assert residual_share(fragment.run(persistent, 10)[-1]) == 1
+    assert residual_share(start().run(persistent, 10)[-1]) == 0.5  # the boost can do it
 
 
 @pytest.mark.parametrize("progress", [0.05, 0.6])
@@ -219,7 +220,7 @@ def test_a_delta_that_outweighs_all_others_gets_no_boost(start, norm, boost):
 
 def test_the_boost_falls_in_the_round_in_which_learners_have_left(start):
     fragment = start()
-    fragment.run(persistent, 10)
+    fragment.run(persistent, 11)
     del fragment.learners[3], fragment.rows[3]
     recipe = fragment.commit(DIRECTION)
     assert recipe.learning_rate / (1 - recipe.momentum) == pytest.approx(3, rel=0.01)
@@ -232,7 +233,7 @@ def test_the_boost_falls_in_the_round_in_which_learners_have_left(start):
 @pytest.mark.parametrize(("gradient_at", "gain"), [(persistent, 4), (oscillating, 0.8)])
 def test_late_rounds_with_fewer_learners_leave_the_gain_as_it_is(start, num_left, gradient_at, gain):
     fragment = start()
-    fragment.run(gradient_at, 10)
+    fragment.run(gradient_at, 11)
     learners, rows = fragment.learners, fragment.rows
     fragment.learners, fragment.rows = learners[:num_left], rows[:num_left]
     assert gain_of(fragment.run(gradient_at, 2, progress=0.56)[-1]) == (min(gain, 2) if num_left == 2 else 1)
@@ -267,14 +268,14 @@ def test_a_new_outer_continues_from_the_recorded_factors(start, gradient_at, num
     fragment.restart()
     recipes = fragment.run(gradient_at, 7)
     assert {factors(one) for one in recipes[:3]} == {last} != {(1, 1)}
-    assert factors(recipes[-1]) in ((1, pytest.approx(1.823)), (0.4, 1))
+    assert factors(recipes[-1]) in ((1, pytest.approx(1.35)), (0.4, 1))
 
 
 def test_a_rollback_forgets_the_factors_and_the_momenta(start):
     fragment = start()
     fragment.run(persistent, 10)
     fragment.version, fragment.recipe = fragment.version + 1, None
-    assert [one.boost for one in fragment.run(persistent, 7)] == [1] * 6 + [1.35]
+    assert [one.boost for one in fragment.run(persistent, 7)] == [1] * 6 + [1.162]
 
 
 def test_a_version_that_was_not_committed_changes_no_factor(start):
