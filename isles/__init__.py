@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from isles.workers.trainer.tasks.base import BaseTask, Task
     from isles.workers.trainer.tasks.transformers_task import TransformersTask
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"
 __all__ = [
     "BaseTask",
     "Budget",
