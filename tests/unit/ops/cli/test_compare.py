@@ -123,7 +123,11 @@ def test_a_released_result_has_the_settings_of_its_model(compare, tmp_path, rele
     assert ("codec_up" in text) == ("settings" in summary), "only summaries since 0.9.0 have the sync settings"
     assert text.count("left out") == len(KILLED_RUNS.get(release, ())), "a killed run has no summary"
     bills = "\n".join(compare(".", table=1))
-    assert f"{seconds_text(summary['wall_seconds'])} - - broker {bytes_text(summary['bytes_down'])}" in bills
+    times = "- -"
+    if bill := summary.get("bill"):  # since 0.14.0
+        worker_seconds = sum(one["worker_seconds"] for one in bill["regions"])
+        times = f"{seconds_text(bill['training_seconds'])} {seconds_text(worker_seconds)}"
+    assert f"{seconds_text(summary['wall_seconds'])} {times} broker {bytes_text(summary['bytes_down'])}" in bills
 
 
 @pytest.mark.parametrize(("peak", "total", "cell"), [(2, 2, "2"), (2, 5, "2 (5 in all)"), (0, 5, "5 in all")])
