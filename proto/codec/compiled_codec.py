@@ -14,11 +14,11 @@ import numpy as np
 from isles.proto.codec import kernels, numpy_codec
 from isles.proto.codec.chunks import Bytes, Vector, rows, spans
 from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, inspect_for, unpack_into
-from isles.proto.codec.numpy_quantise import packed_levels, read_packed
+from isles.proto.codec.numpy_quantise import drop_small_blocks, packed_levels, read_packed
 from isles.proto.codec.parallel import run_spans
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, PlaneCodec, StepCodec, codec_named, packed_codec
 from isles.proto.codec.rle import check_runs
-from isles.proto.codec.scales import check_magnitudes, least_step_scale, read_step_scales
+from isles.proto.codec.scales import read_step_scales
 
 PIECE_BLOCKS: Final = 4096
 """Blocks that are compressed per call, which bounds the temporary output to about a megabyte."""
@@ -54,6 +54,15 @@ class Levels:
 
 def quantise(codec: StepCodec, vector: Vector, anchor: Vector | None = None, residual: Vector | None = None) -> Levels:
     """Quantise `vector`, or anchor - vector + residual, in one pass. Raises like `encode_steps`."""
+    peaks, scales, packed = quantise_blocks(codec, vector, anchor, residual)
+    drop_small_blocks(codec, peaks, scales, packed)
+    return Levels(codec, vector.size, scales, packed)
+
+
+def quantise_blocks(
+    codec: StepCodec, vector: Vector, anchor: Vector | None = None, residual: Vector | None = None
+) -> tuple[Vector, Vector, Bytes]:
+    """Return each block's peak, scale and packed levels, whether or not the peak is encodable."""
     peaks, scales = np.empty((2, codec.num_blocks(vector.size)), np.float32)
     packed, lift = np.empty((len(scales), codec.block_bytes), np.uint8), np.float32(codec.lift)
 
@@ -68,11 +77,7 @@ def quantise(codec: StepCodec, vector: Vector, anchor: Vector | None = None, res
         )
 
     run_spans(task, vector.size)
-    check_magnitudes(codec, peaks, span=STEP_BLOCK_VALUES)
-    is_too_small = scales < least_step_scale(scales)
-    scales[is_too_small] = 0
-    packed[is_too_small] = codec.alphabet // 2  # the byte whose levels are all zero
-    return Levels(codec, vector.size, scales, packed)
+    return peaks, scales, packed
 
 
 def read_levels(payload: Buffer, num_values: int) -> Levels | None:

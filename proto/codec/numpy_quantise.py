@@ -63,6 +63,14 @@ def encode_steps(
     return packed_levels(codec, vector.size, scales, quantise_vector(codec, vector, scales))
 
 
+def drop_small_blocks(codec: StepCodec, peaks: Vector, scales: Vector, packed: Bytes) -> None:
+    """Zero the packed blocks whose scales are too small to store beside the others. Raises like `encode_steps`."""
+    check_magnitudes(codec, peaks, span=STEP_BLOCK_VALUES)
+    is_too_small = scales < least_step_scale(scales)
+    scales[is_too_small] = 0
+    packed[is_too_small] = codec.alphabet // 2  # the byte whose levels are all zero
+
+
 def packed_levels(
     codec: StepCodec, num_values: int, scales: Vector, levels: Iterable[Bytes], num_threads: int = 0
 ) -> Encoded:

@@ -1,4 +1,4 @@
-"""The codecs for tensors. They run on the host, where a learner keeps its deltas; other tensors are copied."""
+"""The codecs for tensors. They run on the host, to which other tensors are copied. See also `torch_levels`."""
 
 from __future__ import annotations
 
