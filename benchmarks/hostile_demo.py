@@ -56,8 +56,8 @@ from isles.proto.runtime.digests import digest_of
 if TYPE_CHECKING:
     import torch
 
-    from isles.proto.run.record import SyncSettings
-    from isles.workers.learner.comm.delta_encoding import Encode, Encoded
+    from isles.workers.learner.comm.delta_encoding import Encoded
+    from isles.workers.learner.sync.delta_buffers import Taken
     from isles.workers.learner.tensors.flat import FlatModel
 
 HONEST: Final = "none"
@@ -111,7 +111,7 @@ class Attacker:
         self._honest: dict[str, bytes] = {}
         """Digest of a payload that was sent -> the honest one."""
 
-    def encode_delta(self, command: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
+    def encode_delta(self, command: Taken, flat: FlatModel) -> Encoded | None:
         """Encode a forged delta. Has the signature of the encoder in `isles.workers.learner.comm.delta_encoding`."""
         import torch
 
@@ -119,7 +119,7 @@ class Attacker:
         from isles.workers.learner.sync.delta import PendingDelta
 
         unmerged = command.delta.contribution(command.theta)  # before `command.theta` is overwritten with it
-        honest = encode_delta(command, flat, sync)
+        honest = encode_delta(command, flat)
         if honest is None or self._attack == HONEST:
             return honest
         sent: Encoded | None
@@ -132,9 +132,7 @@ class Attacker:
             sent = Encoded(honest.contribution.model_copy(update={"blob": blob}), payload)
         else:
             forged = self._forge(unmerged)
-            sent = encode_delta(
-                replace(command, delta=PendingDelta(forged), theta=torch.zeros_like(forged)), flat, sync
-            )
+            sent = encode_delta(replace(command, delta=PendingDelta(forged), theta=torch.zeros_like(forged)), flat)
         assert sent is not None, "no attack turns a non-zero delta into zero"
         self._honest[digest_of(sent.payload)] = honest.payload
         return sent

@@ -1,6 +1,6 @@
 """Measure what a `Learner` costs a DDP and an FSDP2 loop of two CPU ranks.
 
-    .venv/bin/python -P benchmarks/multi_rank.py [--steps 30] [--pairs 2] [--layers 16] [--width 512] [--blocking]
+    .venv/bin/python -P benchmarks/multi_rank.py [--steps 30] [--pairs 2] [--layers 16] [--width 512]
 
 Throughput: blocks of bare steps alternate with blocks that call `Learner.step`; a block is one sync interval. Each step
 is a real forward, backward and optimizer pass, plus a fixed sleep that brings the bare step to 200 ms. The sleep stands
@@ -27,7 +27,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
-from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
@@ -157,9 +156,6 @@ def missed_targets(row: dict[str, float]) -> list[str]:
 def run_rank(arguments: argparse.Namespace) -> None:
     from torch import distributed as dist
 
-    if arguments.blocking:
-        for name in ("background_reader", "prefetch"):
-            mock.patch(f"isles.workers.learner.distributed.flat.GroupFlatModel.{name}", return_value=None).start()
     path = arguments.scratch / arguments.measure
     dist.init_process_group("gloo", f"file://{path}", world_size=NUM_RANKS, rank=arguments.rank)
     measure = memory if arguments.measure == "memory" else throughput
@@ -191,7 +187,6 @@ def main() -> int:
     parser.add_argument("--preset", default="auto", help="sync preset; auto leaves the other settings automatic")
     parser.add_argument("--layers", type=int, default=16)
     parser.add_argument("--width", type=int, default=512)
-    parser.add_argument("--blocking", action="store_true", help="move fragments within the step, for comparison")
     parser.add_argument("--only", choices=MEASURES, help="leave out the other measurement")
     for name, kind in {"--rank": int, "--measure": str, "--broker": str, "--scratch": Path}.items():
         parser.add_argument(name, type=kind, help=argparse.SUPPRESS)

@@ -55,11 +55,7 @@ def learn(plan: Plan, commands: Commands) -> None:
         log=log,
         should_stop=commands.stop.is_set,
     )
-    # torch calls hooks in the order in which they were registered: ours enclose the learner's hook, which waits
-    # for parameter snapshots.
-    loop.optimizer.register_step_pre_hook(loop.timer.begin)
     learner.start()
-    loop.optimizer.register_step_pre_hook(loop.timer.end)
 
     def counts() -> dict[str, float]:
         discarded = log.tokens_discarded / BATCH_SIZE / learner.record.sync.num_fragments

@@ -86,7 +86,6 @@ class Site:
         return time.monotonic() - begun
 
     def step(self) -> None:
-        self.learner.wait_for_snapshot()
         for parameter in self._model:
             for part in parameter.detach().view(-1).split(NOISE_VALUES):
                 part.add_(self._noise[: len(part)])

@@ -6,7 +6,6 @@ import torch
 from torch import nn
 
 from isles.proto.run.manifest import Manifest
-from isles.workers.learner.session.options import resolve_copier
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
 
@@ -19,7 +18,7 @@ def flatten(device):
     model.register_buffer("limit", torch.tensor([-math.inf, torch.rand(())]))
     model.register_buffer("mean", torch.rand(3))
     tensors = describe(model.to(device))
-    return model, FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1), resolve_copier("async"))
+    return model, FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1))
 
 
 def test_buffers_are_written_and_read_exactly():

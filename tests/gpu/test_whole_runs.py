@@ -11,6 +11,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSeq2SeqLM, AutoTokeni
 
 from isles.ops.cli.main import run as run_command
 from isles.ops.doctor import training
+from isles.ops.doctor.findings import Finding
 from support.model_sweep import publish
 
 pytestmark = pytest.mark.timeout(900)
@@ -110,10 +111,20 @@ def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys, has_ru
     CI has one of those runs in `integration/test_doctor_training.py`, where it costs less.
     """
     if is_emulated:
-        monkeypatch.setattr("isles.ops.doctor.device._check_capture", lambda device: [])
-        monkeypatch.setattr("isles.ops.doctor.device.BUSY_KERNELS", 1)  # they only keep a real GPU busy
-        monkeypatch.setattr("isles.ops.doctor.device.WIDTH", 1024)
-    checks = {"float32 async", "forked loader", "fp16 autocast", "fp32", "4-bit", "restart", "ddp", "fsdp"}
+        monkeypatch.setattr("isles.ops.doctor.device._check_capture", lambda device: Finding("graph capture", "ok", ""))
+        monkeypatch.setattr("isles.ops.doctor.round_trial.BUSY_KERNELS", 1)  # they only keep a real GPU busy
+        monkeypatch.setattr("isles.ops.doctor.round_trial.WIDTH", 256)
+    checks = {
+        "float32 on the GPU",
+        "bfloat16 streamed",
+        "forked loader",
+        "fp16 autocast",
+        "fp32",
+        "4-bit",
+        "restart",
+        "ddp",
+        "fsdp",
+    }
     if is_emulated and not has_runs:
         runs, all_checks = {"forked loader", "restart", "ddp", "fsdp"}, training._checks
         monkeypatch.setattr(

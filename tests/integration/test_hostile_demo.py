@@ -15,8 +15,6 @@ from torch import nn
 from isles.proto.codec.torch_codec import decode
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
-from isles.proto.run.record import SyncSettings
-from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.sync import delta_buffers
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.events import SubmitDelta
@@ -66,9 +64,7 @@ def test_attacker_tampers_with_the_payload_but_not_its_own_state(program: Any, c
     for attack in ("sign-flipped", "scaled x100", "random"):
         attacker = program.Attacker(attack, seed=1)
         take = SubmitDelta(0, ContributionId("eu-3", 0, "ab" * 8, 1), 3, 30, 3, 1.5, {})
-        sent = attacker.encode_delta(
-            Encode(take, PendingDelta(anchor), anchor - work), flat, SyncSettings(codec_up=codec)
-        )
+        sent = attacker.encode_delta(delta_buffers.Taken(take, codec, PendingDelta(anchor), anchor - work), flat)
         tampered[attack] = decode(sent.payload, num_values=count)
         with attacker.installed():
             delta_buffers.add_decoded(sent.payload, subtracted := torch.zeros(count), sign=1)

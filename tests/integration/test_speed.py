@@ -23,7 +23,6 @@ ROOT = Path(__file__).resolve().parents[2]
         ("full_windows.py", "limit: 2048 MiB; kept"),
         ("failover.py", "embedded MB/s"),
         ("learner_memory.py", "hybrid"),
-        ("device_copies.py", "reached"),
         ("wan/run.py", "Mbit/s"),
         ("wan/packet_loss.py", "1 % lost"),
         ("regions/run.py", "heartbeat"),

@@ -55,7 +55,6 @@ NAMES_BY_VALUE = {
     "benchmarks/wan/rounds_taps.py": "the methods that it wraps",
     "benchmarks/device_copies.py": "two fixed dtypes",
     "ops/compose/container.py": "two fixed modules of torch",
-    "ops/doctor/device.py": "two fixed dtypes",
     "ops/planning/capacity/measure.py": "the parts of the outer's state",
     "brokers/service.py": "the level of a log line of ours",
     "isles/__init__.py": "the table of public names",

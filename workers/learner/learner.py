@@ -70,8 +70,8 @@ from isles.workers.learner.session.local import LocalSession
 from isles.workers.learner.session.options import (
     Options,
     check_names,
+    is_async,
     resolve_checkpoint_dir,
-    resolve_copier,
     resolve_new_run,
     site_size,
 )
@@ -186,8 +186,8 @@ class Learner:
         corpus_digest: Digest of the training data. A new run records it, and a worker with another one is refused.
         stated: Values that an existing run must match, by dotted key of the run record, such as
             `sync.interval_steps`.
-        device_copies: `async` copies between a GPU and the host in the background, and `blocking` in the training
-            thread. Both give the same values. Defaults to `ISLES_WORKER__DEVICE_COPIES`, or else `async`.
+        device_copies: `async` computes a round on the GPU. `blocking` copies the parameters to the host instead, in
+            the training thread. Defaults to `ISLES_WORKER__DEVICE_COPIES`, or else `async`.
         connect: Creates a transport to use instead of ZeroMQ, for example in tests.
         clock: Source of time. Defaults to the system clock.
 
@@ -267,7 +267,7 @@ class Learner:
             local_tensors=patterns,
             checks=self._checks,
             process_group=process_group,
-            copier=resolve_copier(device_copies),
+            has_async_copies=is_async(device_copies),
             route=route,
             hello=Hello(
                 role="worker",
@@ -575,15 +575,10 @@ class Learner:
         self._session.request_shards(*parse_shards(num_wanted, returned, total, groups), groups)
 
     def wait_for_snapshot(self) -> None:
-        """Wait until the background copy of the parameters is complete.
+        """Note the parameters' own values, before the script swaps in others, such as averaged weights to evaluate.
 
-        Call it before changing parameters outside the optimizer, for example to evaluate averaged weights.
-        `optimizer.step` waits automatically.
-
-        Raises:
-            UnreachableError: If the copy does not finish in time.
+        The worker can then tell their return by `load_state_dict` from a load that would undo the run. It never waits.
         """
-        self._session.wait_for_snapshot()
         self._checks.before_swap()
 
     def poll(self) -> None:
@@ -718,7 +713,7 @@ class Learner:
 
     @property
     def seconds_blocked(self) -> float:
-        """Seconds spent in `step`, plus those that the optimizer waited for parameter snapshots.
+        """Seconds spent in `step`.
 
         Excludes pacing and `seconds_waited`.
         """
@@ -861,9 +856,7 @@ class Learner:
     def _start_hooks(self) -> None:
         """Start the checks and, if the run has these features, the decay's watch and step scaling. On all ranks."""
         record = self._session.record
-        self._checks.start(
-            self._session.tensors, record, self._session.wait_for_snapshot, is_private=not self._has_shared_data
-        )
+        self._checks.start(self._session.tensors, record, is_private=not self._has_shared_data)
         if AUTO_OUTER_STEP in record.features:
             self._local.decay.start(Manifest.from_text(record.manifest), self._session.tensors.parameters)
         if STEP_SCALING in record.features:

@@ -165,8 +165,8 @@ class WorkerSettings(_ClientSettings):
     )
     device_copies: Literal["async", "blocking"] = Field(
         default="async",
-        description="how parameters move between GPU and host: async overlaps the copies with training and reserves up "
-        "to two fragments of GPU memory; blocking copies in the training thread",
+        description="async computes a round on the GPU, and copies only quantised values in the background; blocking "
+        "copies the parameters to the host in the training thread, and pins no memory",
     )
     gradient_accumulation: Annotated[
         int,

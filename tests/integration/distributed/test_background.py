@@ -3,25 +3,20 @@
 import os
 import signal
 import threading
-from contextlib import ExitStack
 from unittest import mock
 
 import pytest
 import torch
 from integration.distributed.forms import Job
 from integration.distributed.rank_pool import COLLECTIVE_SECONDS
-from integration.distributed.test_ranks import run, train
+from integration.distributed.test_ranks import run
 from torch import distributed as dist
 
 from isles.proto.errors import UnreachableError
 from isles.workers.learner.distributed import connection
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.channel import Channel
-from isles.workers.learner.distributed.flat import GroupFlatModel
-from isles.workers.learner.distributed.rank_model import RankModel
-from isles.workers.learner.distributed.transfer import Transfer
-from isles.workers.learner.tensors.dtensors import local
-from isles.workers.learner.tensors.snapshots import BackgroundCopies
+from isles.workers.learner.distributed.connection import Tag
 from isles.workers.trainer.training.parallel.model import LocalModel
 from isles.workers.trainer.training.parallel.ranks import Ranks
 from support.wait import stay_busy
@@ -29,75 +24,31 @@ from support.wait import stay_busy
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
-def train_and_count(folder, form, options, mode):
-    """Return the result, and how many snapshots and corrections this rank has moved in the background."""
-    with ExitStack() as stack:
-        if mode == "blocking":
-            for name in ("background_reader", "prefetch"):
-                stack.enter_context(mock.patch.object(GroupFlatModel, name, return_value=None))
-        if mode == "followers without hooks" and dist.get_rank():
-            stack.enter_context(mock.patch.object(BackgroundCopies, "start"))
-        submit, subtract = (
-            stack.enter_context(mock.patch.object(kind, name, autospec=True, side_effect=getattr(kind, name)))
-            for kind, name in ((BackgroundCopies, "submit"), (RankModel, "subtract_parts"))
-        )
-        return train(folder, form, options), submit.call_count, subtract.call_count
+def train_during_a_slow_transfer(folder):
+    """Hold the follower's share of a contribution until a whole further step has ended on all ranks."""
+    may_send, send, sent = threading.Event(), Channel.send, []
 
+    def held(lane, tensors):
+        if dist.get_rank() and lane._tag == Tag.PAYLOADS:
+            assert may_send.wait(COLLECTIVE_SECONDS)
+            sent.append(tensors)
+        send(lane, tensors)
 
-@pytest.mark.parametrize(
-    ("form", "size", "options", "mode"),
-    [
-        ("fsdp", 2, {"dtype": "bfloat16", "has_norm": True}, "background"),
-        pytest.param("fsdp", 2, {"optimizer": "copies"}, "background", marks=pytest.mark.soak),
-        ("fsdp", 2, {}, "followers without hooks"),
-        pytest.param("tp", 2, {}, "background", marks=pytest.mark.soak),
-        pytest.param("pipeline", 2, {"is_tied": False}, "background", marks=pytest.mark.soak),
-    ],
-)
-def test_background_transfers_give_the_values_of_blocking_ones(ranks, tmp_path, form, size, options, mode):
-    blocking = ranks(size).run(train_and_count, tmp_path / "blocking", form, options, "blocking")
-    found = ranks(size).run(train_and_count, tmp_path / "background", form, options, mode)
-    for rank, (result, num_snapshots, num_corrections) in enumerate(found):
-        assert [result, 0, 0] == blocking[rank]
-        assert num_corrections >= 4
-        assert num_snapshots >= 4 if mode == "background" or rank == 0 else num_snapshots == 0
-
-
-def train_during_a_slow_gather(folder, slow_rank):
-    """Hold one rank's transfer until the next backward pass, with its collectives, has ended on all ranks."""
-    may_send, gather, submit, seen = threading.Event(), Transfer.gather, BackgroundCopies.submit, []
-
-    def held(*arguments):
-        assert dist.get_rank() != slow_rank or may_send.wait(COLLECTIVE_SECONDS)
-        gather(*arguments)
-        seen.append(arguments[1])
-
-    with run(folder) as arguments, (job := Job("fsdp")).join(**arguments):
-        with (
-            mock.patch.object(Transfer, "gather", held),
-            mock.patch.object(BackgroundCopies, "submit", autospec=True, side_effect=submit) as submitted,
-        ):
-            while not submitted.called:
+    with run(folder, overlap_steps=3) as arguments, (job := Job("fsdp")).join(**arguments):
+        with mock.patch.object(Channel, "send", held):
+            while not job.learner._session._group.rank.deltas._submitted and not job.learner.budget_reached:
                 job.train()
-            job.backward(torch.arange(7, device=job.net.gain.device))
-            dist.barrier()
-            assert dist.get_rank() != slow_rank or not seen
-            before = [local(one).clone() for one in parameters_of(job)]
+            before = job.values()
+            job.train()
+            assert job.values() != before
+            assert not sent
             may_send.set()
-            job.optimizer.step()
-        assert seen, "the optimizer has waited"
-        assert not all(map(torch.equal, before, map(local, parameters_of(job)), strict=True))
-        return len(seen)
+            job.train(4)
+        return len(sent)
 
 
-def parameters_of(job):
-    return job.optimizer.param_groups[0]["params"]
-
-
-@pytest.mark.parametrize("slow_rank", [0, 1])
-def test_training_continues_during_a_gather_until_the_optimizer_step(ranks, tmp_path, slow_rank):
-    first, second = ranks().run(train_during_a_slow_gather, tmp_path, slow_rank)
-    assert first == second
+def test_training_continues_while_a_rank_sends_its_share(ranks, tmp_path):
+    assert ranks().run(train_during_a_slow_transfer, tmp_path)[1] > 0
 
 
 def wait_for_busy_ranks():
@@ -190,4 +141,4 @@ def close_learners(folder):
 
 
 def test_closing_a_learner_ends_its_threads(ranks, tmp_path):
-    assert ranks().run(close_learners, tmp_path) == [{"keep-alive": False}, {"keep-alive": False, "corrections": False}]
+    assert ranks().run(close_learners, tmp_path) == [{"keep-alive": False}, {"keep-alive": False, "payloads": False}]

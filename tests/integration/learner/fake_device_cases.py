@@ -1,12 +1,15 @@
 """Tests that need the fake device. test_fake_device.py runs them in a subprocess."""
 
+import json
+
 import pytest
 import torch
 from torch import nn
 
 from isles import Budget, Learner
+from isles.ops.cli.main import run
 from isles.proto.observability.logs import ListLogger
-from support.fake_device import DEVICE, usage
+from support.fake_device import DEVICE
 
 
 @pytest.mark.parametrize(
@@ -63,10 +66,7 @@ def test_training_and_a_restart_give_the_same_bits_as_on_the_cpu(make_cluster, d
     on_cpu, on_device = (make_cluster(is_deterministic=True, apply_rule=rule) for _ in range(2))
     for start, copies in enumerate(["async", "blocking", "async"], 1):  # each resumes the other's checkpoint
         _, expected = train(on_cpu, "cpu", dtype, seed=start)
-        usage.moved.clear()
-        usage.pageable = 0
         num_steps, found = train(on_device, DEVICE, dtype, seed=start, copies=copies)
-        assert (usage.pageable == usage.moved.total()) == (copies == "blocking")
         assert num_steps == 10 * start
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert on_device.status().totals.tokens_merged == 30 * 16
@@ -85,3 +85,12 @@ def test_the_example_task_validates_and_samples(pytestconfig, monkeypatch):
         for model in (task.build_model(0), task.build_model(0).to(DEVICE))
     )
     assert on_device == on_cpu
+
+
+def test_the_doctor_passes_a_device_without_streams(monkeypatch, capsys):
+    monkeypatch.setattr("isles.workers.learner.devices.selection.choose_device", lambda name: torch.device(DEVICE))
+    monkeypatch.setattr("isles.ops.doctor.training.examine_training", lambda *_: [])  # no other process has this device
+    monkeypatch.setattr("isles.ops.doctor.round_trial.WIDTH", 18)
+    assert run(["doctor", "--device", "cuda", "--json"]) == 0
+    verdicts = {one["check"]: one["verdict"] for one in json.loads(capsys.readouterr().out)["findings"]}
+    assert verdicts == dict.fromkeys(["device", "float32 blocking", "bfloat16 blocking"], "ok")

@@ -19,8 +19,8 @@ from isles.proto.messages import Channel, Fenced
 from isles.proto.transport.memory import MemoryClient
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.session import checkpoint_schedule, startup
+from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.local import LocalSession
-from isles.workers.learner.tensors.snapshots import Snapshotter
 
 
 def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: BaseException) -> None:
@@ -92,19 +92,6 @@ def test_interrupted_checkpoint_blocks_further_steps(
         continue_after_interrupt()
 
 
-def test_drain_succeeds_after_an_interrupted_snapshot_submission(
-    make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with make_cluster().make() as toy:
-        executor = toy.learner._running.executor
-        monkeypatch.setattr(executor.snapshots._thread, "hand", lambda _: None)
-        toy.train_until(lambda: bool(executor.snapshots._ordered))
-        raise_once(monkeypatch, executor.comm_thread, "submit", KeyboardInterrupt())
-        with pytest.raises(KeyboardInterrupt):
-            toy.optimizer.step()
-        assert toy.learner.drain()
-
-
 def test_interrupted_drain_checkpoints_all_work(cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     toy = cluster.make(checkpoint_dir=tmp_path, drain_timeout_seconds=0.1)
 
@@ -123,7 +110,7 @@ def test_interrupted_drain_checkpoints_all_work(cluster: Any, monkeypatch: pytes
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(CommThread, "start"), (Snapshotter, "start"), (startup, "await_heads"), (LocalSession, "request_shards")],
+    [(CommThread, "start"), (SyncExecutor, "start"), (startup, "await_heads"), (LocalSession, "request_shards")],
     ids=lambda one: getattr(one, "__name__", one),
 )
 def test_interrupted_start_leaves_no_comm_thread(
@@ -156,7 +143,7 @@ def test_interrupted_close_leaves_no_comm_thread(
     toy = cluster.make()
     toy.learner.start()
     toy.train()
-    raise_once(monkeypatch, toy.learner._running.executor.snapshots, "close", KeyboardInterrupt())
+    raise_once(monkeypatch, toy.learner._running.executor, "close", KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         toy.learner.close()
     assert not leak_watch.threads("comm_thread-")

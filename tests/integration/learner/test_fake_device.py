@@ -18,7 +18,7 @@ HERE = Path(__file__).parent
 @pytest.mark.parametrize(
     "files",
     [
-        "fake_device_cases.py stream_cases.py released_checkpoint_cases.py",
+        "fake_device_cases.py released_checkpoint_cases.py",
         pytest.param("test_training.py test_restart.py", marks=pytest.mark.soak),
     ],
 )

@@ -14,16 +14,16 @@ from isles.workers.learner.devices.selection import choose_device
 pytestmark = [pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU"), pytest.mark.slow]
 
 
-def test_both_paths_give_the_values_of_the_cpu_within_two_fragments():
+def test_all_paths_give_the_values_of_the_cpu():
     findings = examine_device(choose_device(f"cuda:{torch.cuda.device_count() - 1}"))
     torch.cuda.set_device(0)
     assert [one.verdict for one in findings] == ["ok"] * 8, findings
 
 
 def test_the_doctor_notices_a_copy_that_overtakes_the_optimizer(monkeypatch):
-    monkeypatch.setattr(torch.cuda.Stream, "wait_event", lambda *_: None)
+    monkeypatch.setattr(torch.cuda.Stream, "wait_stream", lambda *_: None)
     verdicts = {one.check: one.verdict for one in examine_device(choose_device("cuda:0"))}
-    assert (verdicts["float32 blocking"], verdicts["float32 async"]) == ("ok", "wrong")
+    assert (verdicts["float32 blocking"], verdicts["float32 streamed"]) == ("ok", "wrong")
 
 
 @pytest.mark.timeout(600)

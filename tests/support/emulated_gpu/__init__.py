@@ -17,8 +17,8 @@ host with a GPU, or two GPUs, is an error, as are `.numpy()` and unequal strides
 NaN, and exceeding the size raises torch.OutOfMemoryError. Each thread has its own current device.
 CUDA_VISIBLE_DEVICES is honoured.
 
-Limits: values and type checks are those of CPU kernels. Streams and events do nothing, so races are not found; the
-fake device finds those. There is no caching allocator, so no fragmentation, and each process has the whole GPU.
+Limits: values and type checks are those of CPU kernels. Streams and events do nothing, except within
+`races.finding_races`. There is no caching allocator, so no fragmentation, and each process has the whole GPU.
 Kernels' workspaces are not counted. The random generator is the CPU's. Gloo stands in for NCCL, and bitsandbytes runs
 its CPU code. Triton, CUDA graphs and sparse tensors are missing. It needs Linux and the pinned torch, built for the CPU
 or for CUDA.

@@ -14,6 +14,8 @@ CONTEXT_BYTES = 500_000_000
 
 cudnn_plans = set()
 """Each distinct attention problem that went to cuDNN, which builds a plan for each."""
+fractions = {}
+"""GPU -> the share of its memory to which this process has limited itself."""
 
 
 def num_visible():
@@ -38,5 +40,6 @@ def usable_bytes():
 
 def reset_limits():
     """Let this process use each GPU whole."""
+    fractions.clear()
     for index in range(num_visible()):
         library.load().set_limit(index, usable_bytes())

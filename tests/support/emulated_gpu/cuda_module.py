@@ -1,6 +1,7 @@
 """Replace the functions of `torch.cuda` that would call the driver."""
 
 import os
+import time
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -35,10 +36,19 @@ def _nothing(*arguments, **options):
 
 
 class Event:
-    __init__ = record = wait = synchronize = _nothing
+    """Work is done when its call returns, so an event is the time of its recording."""
+
+    __init__ = wait = synchronize = _nothing
+    seconds = 0.0
+
+    def record(self, stream=None):
+        self.seconds = time.perf_counter()
 
     def query(self):
         return True
+
+    def elapsed_time(self, end):
+        return 1e3 * (end.seconds - self.seconds)
 
 
 class Stream(torch.Stream):
@@ -49,7 +59,8 @@ class Stream(torch.Stream):
         return super().__new__(cls, stream_id=0, device_index=_index(device), device_type=1)
 
     def record_event(self, event=None):
-        return event or Event()
+        (event := event or Event()).record(self)
+        return event
 
 
 def _properties(device=None):
@@ -59,6 +70,7 @@ def _properties(device=None):
 
 
 def _limit(fraction, device=None):
+    card.fractions[_index(device)] = fraction
     backend.set_limit(_index(device), min(card.usable_bytes(), int(fraction * card.total_bytes())))
 
 
@@ -102,6 +114,7 @@ REPLACEMENTS = {
     "max_memory_reserved": _peak,
     "reset_peak_memory_stats": lambda device=None: backend.reset_peak(_index(device)),
     "set_per_process_memory_fraction": _limit,
+    "get_per_process_memory_fraction": lambda device=None: card.fractions.get(_index(device), 1.0),
     "manual_seed": lambda *_, **__: None,
     "manual_seed_all": lambda *_, **__: None,
     "initial_seed": torch.initial_seed,

@@ -9,7 +9,7 @@ to their own.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -68,12 +68,10 @@ class _OwnSamples:
 class LoadWatch(Check):
     """Watches `load_state_dict` on a model and its submodules."""
 
-    def __init__(self, tensors: ModelTensors, optimizers: Sequence[Optimizer], before_load: Callable[[], None]) -> None:
-        """Set up the watch. `before_load` must block until the parameters may be changed."""
+    def __init__(self, tensors: ModelTensors, optimizers: Sequence[Optimizer]) -> None:
         super().__init__()
         self._tensors = tensors
         self._optimizers = optimizers
-        self._before_load = before_load
         self._names = {id(one): name for name, one in tensors.parameters.items()}
         self._own: dict[str, _OwnSamples] = defaultdict(_OwnSamples)
         self._loaded: dict[str, Tensor] = {}
@@ -127,7 +125,6 @@ class LoadWatch(Check):
                 self._own[name].add(sample(parameter))
 
     def _on_load(self, module: nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
-        self._before_load()
         self._on_save(module)
         for key, name, parameter in self._watched(module):
             values = state.get(prefix + key)

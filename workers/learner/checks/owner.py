@@ -58,18 +58,15 @@ class Checks:
                     f"delete {path} to resume."
                 )
 
-    def start(
-        self, tensors: ModelTensors, record: RunRecord, before_load: Callable[[], None], *, is_private: bool
-    ) -> None:
+    def start(self, tensors: ModelTensors, record: RunRecord, *, is_private: bool) -> None:
         """Start the checks that every learner has, after the join.
 
         Args:
             tensors: This process's part of the model.
             record: The run's record.
-            before_load: Blocks until the parameters may be changed.
             is_private: Whether the data is private. A checksum of its batches would confirm a guess of the examples.
         """
-        self._loads = LoadWatch(tensors, self._optimizers, before_load)
+        self._loads = LoadWatch(tensors, self._optimizers)
         self._audit = StateAudit(tensors, self._optimizers, self._local_tensors, is_strict=record.has_strict_checks)
         self.add(self._loads, self._audit, OptimizerWatch(tensors, self._optimizers), self.overflow)
         if not is_private:

@@ -11,25 +11,13 @@ from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.torch_codec import encode_with_stats
 from isles.proto.messages import BlobRef, Contribution
 from isles.proto.run.codec_names import CodecName
-from isles.proto.run.manifest import codecs_of
-from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.sync.decay import Decay, report_of
-from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.delta_buffers import Taken
+from isles.workers.learner.sync.device_deltas import Quantised
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.sync.still_rows import confirm_decay
 from isles.workers.learner.tensors.flat import FlatModel
-
-
-@dataclass(frozen=True, slots=True)
-class Encode:
-    """Command to encode a pending delta and offer it to the broker."""
-
-    take: SubmitDelta
-    delta: PendingDelta[torch.Tensor]
-    """A snapshot of the pending delta."""
-    theta: torch.Tensor
-    """A private copy of the live parameters, [num_values] float32 on the host. Encoding may overwrite it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +28,7 @@ class Encoded:
     payload: bytes
 
 
-def encode_delta(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
+def encode_delta(command: Taken | Quantised, flat: FlatModel) -> Encoded | None:
     """Encode a pending delta. Return None if it decodes to zeros and need not be sent.
 
     A zero delta of parameters is still sent if it represents tokens. Progress counts every token in each fragment, so a
@@ -49,25 +37,27 @@ def encode_delta(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encode
     Raises:
         NonFiniteError: If a value is NaN or infinite.
         RangeError: If a value is too large for the run's codec.
+        PayloadError: If a GPU or a rank has computed with a wrong anchor.
     """
-    fragment = command.take.fragment
-    codec = codecs_of(flat.fragments[fragment], sync).up
-    theta = command.theta
-    if command.delta.absolute is not None:
+    fragment, codec = command.take.fragment, command.codec
+    if isinstance(command, Quantised):
+        encoded, decay = command.encode()
+    elif command.delta.absolute is not None:
         if (values := _buffer_values(command, flat)) is None:
             return None
         payload = encode_with_stats(codec, values).payload
         return Encoded(_contribution(command.take, codec, payload), payload)
-    residual = None if command.delta.residual is None else command.delta.residual.numpy()
-    vectors = theta.numpy(), command.delta.anchor.numpy(), residual
-    decay = confirm_decay(command.take.decay, flat.manifest, fragment, *vectors)
-    encoded = encode_contribution(codec, *vectors)
+    else:
+        residual = None if command.delta.residual is None else command.delta.residual.numpy()
+        vectors = command.theta.numpy(), command.delta.anchor.numpy(), residual
+        decay = confirm_decay(command.take.decay, flat.manifest, fragment, *vectors)
+        encoded = encode_contribution(codec, *vectors)
     if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
         return None
     return Encoded(_contribution(command.take, codec, encoded.payload, decay), encoded.payload)
 
 
-def _buffer_values(command: Encode, flat: FlatModel) -> torch.Tensor | None:
+def _buffer_values(command: Taken, flat: FlatModel) -> torch.Tensor | None:
     """Return the payload of buffers that are sent as values, or None if no round needs it."""
     delta = command.delta
     assert delta.absolute is not None

@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from isles.proto.errors import UsageError
 from isles.proto.messages import AskSteps, Report, ShardGroup
 from isles.proto.run.ids import ContributionId
-from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.devices.fork_safety import abandon_after_fork
+from isles.workers.learner.sync.delta_buffers import Taken
+from isles.workers.learner.sync.device_deltas import Quantised
 from isles.workers.learner.sync.events import Event, LeadLimited, StepTimesReported, SyncRequested, VersionArrived
 
 
@@ -123,6 +124,13 @@ class DropPayload:
 
 
 @dataclass(frozen=True, slots=True)
+class Discard:
+    """Free a large vector, which takes half as long as filling it."""
+
+    held: object
+
+
+@dataclass(frozen=True, slots=True)
 class FetchVersion:
     """Fetch the fragment's newest version and this learner's contribution status."""
 
@@ -163,5 +171,15 @@ class LeaveRun:
 
 
 Command = (
-    Encode | DropPayload | FetchVersion | RequestShards | AskSteps | ReportProgress | SendReport | PollRun | LeaveRun
+    Taken
+    | Quantised
+    | Discard
+    | DropPayload
+    | FetchVersion
+    | RequestShards
+    | AskSteps
+    | ReportProgress
+    | SendReport
+    | PollRun
+    | LeaveRun
 )

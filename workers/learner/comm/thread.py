@@ -1,7 +1,7 @@
 """The communication thread owns a learner's connection, so that transfers overlap with training.
 
     training thread          communication thread                         broker
-    submit(Encode)      ->   delta -> payload -> OFFER, retried      ->
+    submit(Taken)       ->   delta -> payload -> OFFER, retried      ->
     mailbox.take()      <-   replies, sync requests, built versions  <-   notifications, versions, chunks
     submit(others)      ->   PROGRESS heartbeats, polls of the heads ->
 
@@ -28,6 +28,7 @@ from isles.proto.errors import (
     KEEP_LEDGER,
     IslesError,
     NonFiniteError,
+    PayloadError,
     RangeError,
     RefusedError,
     refusal_error,
@@ -60,9 +61,10 @@ from isles.proto.observability.logs import Logger
 from isles.proto.rules.automatic import CODECS, WHITENED
 from isles.proto.run.features import AUTO_CODEC
 from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import codecs_of
 from isles.proto.run.record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
-from isles.workers.learner.comm.delta_encoding import Encode, Encoded, encode_delta
+from isles.workers.learner.comm.delta_encoding import Encoded, encode_delta
 from isles.workers.learner.comm.fingerprints import conflict_error
 from isles.workers.learner.comm.queues import (
     Command,
@@ -78,8 +80,10 @@ from isles.workers.learner.comm.queues import (
 from isles.workers.learner.comm.reporter import Reporter
 from isles.workers.learner.comm.run_watch import RunWatch
 from isles.workers.learner.comm.version_builder import BuiltVersion, VersionBuilder
+from isles.workers.learner.devices.pinned import POLL_SECONDS
 from isles.workers.learner.sync.costs import CostMeter
-from isles.workers.learner.sync.delta_buffers import CachedVersion, DeltaBuffers
+from isles.workers.learner.sync.delta_buffers import CachedVersion, DeltaBuffers, Taken
+from isles.workers.learner.sync.device_deltas import Quantised
 from isles.workers.learner.sync.events import (
     LeadLimited,
     PayloadEncoded,
@@ -191,6 +195,8 @@ class CommThread:
         self._clock = clock
         self._log = log
         self._commands: SimpleQueue[Command] = SimpleQueue()
+        self._contributing: deque[Taken | Quantised | DropPayload] = deque()
+        """Commands that keep their order behind a contribution that a GPU has not finished."""
         self._arrived: deque[ClientEvent] = deque()
         """Connection events that are not handled yet."""
         self._worker = worker or ThreadPoolExecutor(1, thread_name_prefix=f"comm_thread-{learner}-work")
@@ -200,8 +206,6 @@ class CommThread:
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""
         self._settled: dict[int, ContributionId] = {}
-        self._encoded: dict[int, ContributionId] = {}
-        """Fragment -> the last contribution submitted for encoding."""
         self._offer_again: dict[ContributionId, tuple[float, Offer]] = {}
         self._num_failed: dict[ContributionId, int] = {}
         """Consecutive offers that failed because of the broker."""
@@ -219,6 +223,11 @@ class CommThread:
     def outage(self) -> str:
         """As in `LeadLimited`."""
         return self._lead.outage
+
+    def codec_of(self, fragment: int) -> str:
+        """Return the codec of the fragment's next contribution."""
+        part = self._flat.fragments[fragment]
+        return (not part.is_buffers and self._codecs.get(fragment)) or codecs_of(part, self._sync).up
 
     def start(self) -> None:
         """Start the thread, which then owns the connection."""
@@ -302,10 +311,9 @@ class CommThread:
         for _ in range(self._commands.qsize()):
             command = self._commands.get_nowait()  # only this thread takes commands
             match command:
-                case Encode():
-                    self._encode(command)
-                case DropPayload():
-                    self._forget(command.id)
+                case Taken() | Quantised() | DropPayload():
+                    self._contributing.append(command)
+                    self._contribute()
                 case FetchVersion():
                     self._versions.want(command.fragment)
                 case RequestShards():
@@ -325,6 +333,7 @@ class CommThread:
                 case LeaveRun():
                     self._reporter.send()
                     self._connection.ask(Leave(untrained=self.untrained, unused_steps=self._unused_blocks()))
+        self._contribute()
 
     def _unused_blocks(self) -> tuple[tuple[int, int], ...]:
         serial, first, end = self.unused_steps
@@ -335,11 +344,18 @@ class CommThread:
 
     # ---------------------------------------------------------------------------------------------------- contributing
 
-    def _encode(self, command: Encode) -> None:
+    def _contribute(self) -> None:
+        while self._contributing:
+            if isinstance(command := self._contributing[0], Quantised) and not command.is_ready:
+                return
+            self._contributing.popleft()
+            if isinstance(command, DropPayload):
+                self._forget(command.id)
+            else:
+                self._encode(command)
+
+    def _encode(self, command: Taken | Quantised) -> None:
         named = command.take.id
-        if self._encoded.get(named.fragment) == named:
-            return  # a duplicate: the training thread was interrupted just after submitting it
-        self._encoded[named.fragment] = named
         self.costs.cancel("upload", named.fragment)
         begun = self._clock.now()
         self._work(self._check_model)  # may hash modified tensors
@@ -348,7 +364,7 @@ class CommThread:
         except NonFiniteError as error:
             self.mailbox.post(PayloadFailed(named, f"{NOT_FINITE}: {error}", is_not_finite=True))
             return
-        except RangeError as error:
+        except (RangeError, PayloadError) as error:
             self.mailbox.post(PayloadFailed(named, str(error), is_not_finite=False))
             return
         if encoded is not None:
@@ -371,11 +387,9 @@ class CommThread:
                 bytes=len(encoded.payload),
             )
 
-    def _make_payload(self, command: Encode) -> Encoded | None:
-        codec = self._codecs.get(command.take.fragment)
-        sync = self._sync if codec is None else self._sync.model_copy(update={"codec_up": codec})
+    def _make_payload(self, command: Taken | Quantised) -> Encoded | None:
         try:
-            return encode_delta(command, self._flat, sync)
+            return encode_delta(command, self._flat)
         finally:
             self._deltas.release(command.take.id)
 
@@ -420,7 +434,7 @@ class CommThread:
             self._settled[fragment] = row.id
             own = row.id if row.state == "merged" else None
         payload = None if own is None else self.payloads.get(own)
-        self._work(lambda: self._deltas.advance(fragment, held.version, held.values, own, payload))
+        self._work(lambda: self._deltas.advance(fragment, held.version, held.values, own, payload, built.updates))
         is_whitened = choices.merge_rule == WHITENED
         self.mailbox.arrive(
             VersionArrived(fragment, held.version, row, built.tokens_total, choices.interval_steps, is_whitened)
@@ -599,6 +613,8 @@ class CommThread:
     def _seconds_until_due(self) -> float:
         if self._arrived or not self._commands.empty():
             return 0.0
+        if self._contributing:
+            return POLL_SECONDS
         due = min([self._reporter.due_at, self._next_refresh, *(at for at, _ in self._offer_again.values())])
         return max(0.0, due - self._clock.now())
 

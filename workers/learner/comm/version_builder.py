@@ -28,7 +28,7 @@ from isles.proto.errors import PayloadError
 from isles.proto.messages import AskVersion, BlobRef, NewVersion, Row, SyncChoices, VersionReply
 from isles.proto.observability.logs import Logger
 from isles.workers.learner.comm.global_parameters import parameters_digest, payload_bytes_max
-from isles.workers.learner.sync.delta_buffers import CachedVersion
+from isles.workers.learner.sync.delta_buffers import UPDATES_MAX, CachedVersion
 
 FETCHES_AHEAD: Final = 2
 """Blobs in flight or buffered per fragment. One is decoded while the next downloads, and memory use does not depend on
@@ -68,6 +68,8 @@ class BuiltVersion:
     """Mean size of the updates that were downloaded; 0 if there were none."""
     chain_bytes: int = 0
     """Size of all those updates, and of the snapshot before them if there was one."""
+    updates: Sequence[bytearray] = ()
+    """Their payloads, if they are few and were added to a version held."""
 
 
 @dataclass
@@ -84,6 +86,8 @@ class _UpdateChain:
     num_requested: int = 0
     """Number of leading `blobs` that are requested or received."""
     parts: dict[str, bytearray] = field(default_factory=dict)
+    added: list[bytearray] = field(default_factory=list)
+    """Becomes `BuiltVersion.updates`."""
 
     @property
     def bytes_ahead(self) -> int:
@@ -333,6 +337,8 @@ class VersionBuilder:
         chain.num_requested -= 1
         is_last_use = all(chain.blobs[place].digest != blob.digest for place in range(chain.num_requested))
         payload = chain.parts.pop(blob.digest) if is_last_use else chain.parts[blob.digest]
+        if chain.start is not None and len(chain.reply.updates) <= UPDATES_MAX:
+            chain.added.append(payload)
         if chain.values is not None:
             add_decoded(payload, chain.values)
             return
@@ -349,7 +355,7 @@ class VersionBuilder:
         track.chain = track.catch_up = None
 
     def _finish(self, track: _Track, held: CachedVersion, reply: VersionReply) -> list[BuiltVersion]:
-        track.chain = None
+        added, track.chain = track.chain.added if track.chain else [], None
         if track.is_wanted_again:
             self.want(track.fragment)
         else:
@@ -357,7 +363,7 @@ class VersionBuilder:
         head, total = reply.head, sum(blob.size_bytes for blob in reply.updates)
         snapshot = reply.snapshot.parameters if reply.snapshot else None
         sizes = total // max(1, len(reply.updates)), total + (snapshot.size_bytes if snapshot else 0)
-        return [BuiltVersion(track.fragment, held, reply.row, head.tokens_total, reply.choices, *sizes)]
+        return [BuiltVersion(track.fragment, held, reply.row, head.tokens_total, reply.choices, *sizes, added)]
 
 
 def _check(values: torch.Tensor, fragment: int, version: int, digest: str) -> None:

@@ -12,8 +12,7 @@ other ranks wait in `_follow`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from isles.proto import errors
@@ -49,7 +48,7 @@ class Calls:
         then, since it was in the same backward pass as the leader.
         """
         channel = self.channel
-        with self._closing_on_error():
+        with self.channel.closing_on_error():
             arriving = self._punctual if is_step and channel.is_leader else channel
             arrivals = arriving.gather([name, bool(self._should_stop()), _attempt(prepare)])
             if channel.is_leader:
@@ -62,14 +61,14 @@ class Calls:
 
     def ask(self, operation: Callable[..., Any], *arguments: Any) -> list[Any]:
         """On the leader: run an operation that does not communicate on all ranks, and return their results."""
-        with self._closing_on_error():
+        with self.channel.closing_on_error():
             self.channel.broadcast(["ask", operation.__name__, arguments])
             outcomes = self.channel.gather(_attempt(operation, *arguments))
         return self._results(outcomes)
 
     def run(self, operation: Callable[..., None], *arguments: Any, **leader_only: Any) -> None:
         """On the leader: run an operation that moves tensors on all ranks."""
-        with self._closing_on_error():
+        with self.channel.closing_on_error():
             self.channel.broadcast(["run", operation.__name__, arguments])
             operation(*arguments, **leader_only)
 
@@ -104,15 +103,6 @@ class Calls:
 
     def _results(self, outcomes: Sequence[Any]) -> list[Any]:
         return [_result(one, f"Rank {rank}: ") for rank, one in zip(self.channel.ranks, outcomes, strict=True)]
-
-    @contextmanager
-    def _closing_on_error(self) -> Iterator[None]:
-        """Close the channel if this rank leaves an exchange halfway, so that no other one keeps waiting."""
-        try:
-            yield
-        except BaseException:
-            self.channel.close()
-            raise
 
 
 def _attempt(function: Callable[..., Any], *arguments: Any) -> list[Any]:

@@ -12,7 +12,8 @@ import copy
 import secrets
 import time
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Final
 
@@ -81,6 +82,15 @@ class Channel:
     def close(self) -> None:
         """Close the sockets. Idempotent."""
         self.connection.close()
+
+    @contextmanager
+    def closing_on_error(self) -> Iterator[None]:
+        """Close the channel if this rank leaves an exchange halfway, so that no other one keeps waiting."""
+        try:
+            yield
+        except BaseException:
+            self.close()
+            raise
 
     def broadcast(self, value: Any = None) -> Any:
         """Return the leader's value on every rank."""

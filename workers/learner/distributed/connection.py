@@ -35,9 +35,7 @@ class Tag(IntEnum):
     CALLS = 0
     KEEP_ALIVE = 1
     ABORT = 2
-    CORRECTIONS = 3
-    SNAPSHOTS = 4
-    """Plus the fragment's number."""
+    PAYLOADS = 3
 
 
 class Connection:

@@ -10,6 +10,7 @@ from torch import nn
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.run.manifest import Manifest
+from isles.workers.learner.devices.host_copies import NEW_MEMORY, HostCopies
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.layout import Layout
 from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
@@ -23,13 +24,10 @@ BUCKET_VALUES_MIN: Final = 1 << 16
 
 
 class GroupFlatModel(FlatModel):
-    """Reads and writes bucket by bucket through all ranks. Use it on the training thread, in a collective call.
-
-    Only `prefetch` and the function from `background_reader` are for other threads.
-    """
+    """Reads and writes bucket by bucket through all ranks. Use it on the training thread, in a collective call."""
 
     def __init__(self, calls: Calls, rank: RankModel, layout: Layout, manifest: Manifest) -> None:
-        self._arrange(manifest, rank.copier)
+        self._arrange(manifest)
         self._calls, self._rank, self._layout = calls, rank, layout
         self.device, self.swap = HOST, rank.swap
         self.initial: dict[int, torch.Tensor] = {}
@@ -42,22 +40,6 @@ class GroupFlatModel(FlatModel):
     def parameters(self, fragment: int) -> tuple[nn.Parameter, ...]:
         """Return nothing: each rank looks after its own optimizer."""
         return ()
-
-    def background_reader(self, fragment: int) -> Callable[[torch.Tensor], None] | None:
-        """Make the followers start sending their parts, and return the function that must receive them."""
-        if not self._rank.allows_thread(self.names(fragment)):
-            return None
-        buckets = [[one.name for one in self._places[fragment][bucket.slots]] for bucket in self.buckets(fragment)]
-        if not self._is_replicated(fragment):
-            self._calls.run(self._rank.send_parts, fragment, buckets)
-        gather = self._rank.gatherer(fragment, buckets)
-        return lambda out: gather(self._wholes(Bucket(fragment, slice(None), slice(0, len(out))), out))
-
-    def prefetch(self, fragment: int, correction: FlatViews) -> None:
-        """Send the ranks their parts of a correction. Replicas get it in `subtract`, over the training's own group."""
-        if self._rank.corrections is not None and not self._is_replicated(fragment):
-            buckets = [self._wholes(one, correction.values[one.values]) for one in self.buckets(fragment)]
-            self._rank.corrections.send(fragment, correction.values, buckets)
 
     def initial_reader(self, restored: Container[int]) -> Callable[[int], torch.Tensor | None]:
         """Gather now, since the communication thread cannot. The values become the anchors if they are version 0."""
@@ -78,7 +60,6 @@ class GroupFlatModel(FlatModel):
         return out
 
     def scatter_bucket(self, bucket: Bucket, values: torch.Tensor) -> None:
-        self._use_prefetched(bucket.fragment, None)
         self._write(bucket, values, is_correction=False)
 
     def swap_in(self, fragment: int, values: torch.Tensor) -> None:
@@ -87,39 +68,27 @@ class GroupFlatModel(FlatModel):
             self._calls.run(self._rank.swap_in, list(wholes), wholes=wholes)
 
     def subtract(self, fragment: int, correction: FlatViews) -> None:
-        if self._use_prefetched(fragment, correction.values):
-            return
         for bucket in self.buckets(fragment):
             self._write(bucket, correction.values[bucket.values], is_correction=True)
 
     def is_finite(self, fragment: int) -> bool:
         return all(self._calls.ask(self._rank.is_finite, self.names(fragment)))
 
-    def rounded(self, fragment: int) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
+    def rounded(
+        self, fragment: int, memory: HostCopies = NEW_MEMORY
+    ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         lives, residuals = {}, {}
         for name in self.names(fragment):
             spec = self._layout.specs[name]
             if spec.role == "buffer_bits":  # the vector holds them exactly
                 continue
             if (dtype := dtype_named(spec.dtype)) != torch.float32:
-                lives[name] = torch.empty(spec.shape, dtype=dtype, device=HOST)
+                lives[name] = memory.empty(spec.shape, dtype)
                 self._read("live", spec.dtype, {name: lives[name]})
             if dtype not in EXACT_DTYPES:
-                residuals[name] = torch.empty(spec.shape, dtype=torch.float32, device=HOST)
+                residuals[name] = memory.empty(spec.shape, torch.float32)
                 self._read("residual", "float32", {name: residuals[name]})
         return lives, residuals
-
-    def _use_prefetched(self, fragment: int, correction: torch.Tensor | None) -> bool:
-        """Subtract the fragment's prefetched correction if it is this one, and return True. Otherwise drop it."""
-        corrections = self._rank.corrections
-        if corrections is None or (sent := corrections.sent.pop(fragment, None)) is None:
-            return False
-        is_wanted = sent.values is correction
-        self._calls.run(self._rank.subtract_parts if is_wanted else self._rank.drop_parts, sent.number)
-        return is_wanted
-
-    def _is_replicated(self, fragment: int) -> bool:
-        return self._layout.replicated.issuperset(self.names(fragment))
 
     def _bucket_values(self, fragment: int) -> int:
         return min(super()._bucket_values(fragment), max(BUCKET_VALUES_MIN, self.num_values[fragment] // BUCKETS_MIN))

@@ -21,7 +21,6 @@ from isles.workers.learner.distributed.flat import GroupFlatModel
 from isles.workers.learner.distributed.layout import Layout, RankReport
 from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
 from isles.workers.learner.distributed.topology import Topology
-from isles.workers.learner.tensors.copier import BLOCKING, Copier
 from isles.workers.learner.tensors.inspection import NO_ROLES, ModelTensors, values_digest
 
 
@@ -40,10 +39,9 @@ class RankGroup:
         should_stop: Callable[[], bool],
         local_tensors: Sequence[str] = (),
         averages: Mapping[str, Tensor] | None = None,
-        copier: Copier = BLOCKING,
     ) -> None:
         self.calls = Calls(Channel(topology.ranks, timeout_seconds), should_stop)
-        self.rank = RankModel(model, optimizers, topology, learner, self.calls, checks, copier, local_tensors)
+        self.rank = RankModel(model, optimizers, topology, learner, self.calls, checks, local_tensors)
         self.rank.averages = averages or {}
         self.layout: Layout
         self.flat: GroupFlatModel

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from pydantic import BaseModel
 
 from isles.proto.errors import ConfigError, ManifestError
 from isles.proto.run.manifest import TensorSpec
-from isles.workers.learner.tensors.dtensors import Box, box_size
+from isles.workers.learner.tensors.dtensors import Part, box_size
 
 
 class RankReport(BaseModel):
@@ -30,14 +29,6 @@ class RankReport(BaseModel):
     linked: list[int]
     data_index: int
     num_data_ranks: int
-
-
-class Part(NamedTuple):
-    """One rank's part of a tensor."""
-
-    box: Box
-    is_owned: bool
-    """Whether it is read from this rank: the first one that holds it. It is written to all of them."""
 
 
 class Layout:

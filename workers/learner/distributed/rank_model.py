@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,28 +14,26 @@ from torch import distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError, StoreError
 from isles.proto.run.manifest import Manifest, Role
-from isles.proto.runtime.clock import SystemClock
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.checkpoint import Checkpoint, read_verified, write_shard
 from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.connection import Tag
-from isles.workers.learner.distributed.corrections import Corrections
-from isles.workers.learner.distributed.layout import Part, RankReport
+from isles.workers.learner.distributed.layout import RankReport
+from isles.workers.learner.distributed.parts import serve_leader
 from isles.workers.learner.distributed.shard_files import for_this_rank, shard_entries
 from isles.workers.learner.distributed.topology import Topology, fsdp_modules, is_a
 from isles.workers.learner.distributed.transfer import Tensors, Transfer
 from isles.workers.learner.optimizers.inner import InnerOptimizers
-from isles.workers.learner.tensors.copier import Copier
-from isles.workers.learner.tensors.dtensors import box_of, box_size, cut, is_dtensor, local
+from isles.workers.learner.sync.part_deltas import PartDeltas, work_device
+from isles.workers.learner.tensors.dtensors import Part, box_of, box_size, cut, is_dtensor, local
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
 from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_averages, restore_parameters
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.samples import sample
-from isles.workers.learner.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
-from isles.workers.learner.tensors.snapshots import BackgroundCopies
+from isles.workers.learner.tensors.slots import TensorSlot, operands, read_exact, subtract_exact, write_exact
 from isles.workers.learner.tensors.swap import WeightSwap
 
 FILE_BYTES_MIN: Final = 1 << 20
@@ -59,10 +58,8 @@ class RankModel:
         learner: str,
         calls: Calls,
         checks: Checks,
-        copier: Copier,
         local_tensors: Sequence[str] = (),
     ) -> None:
-        self.copier = copier
         self._model = model
         self._optimizers = optimizers
         self._local_tensors = local_tensors
@@ -80,10 +77,9 @@ class RankModel:
         """The data rank and the number of data ranks."""
         calls.register(self.report, self.assign, self.bind, self.start, self.check, self.read, self.write)
         calls.register(self.is_finite, self.forget, self.sees, self.save, self.restore, self.adopt_copies)
-        self.corrections: Corrections | None = None
-        self._copies: BackgroundCopies | None = None
-        self._will_wait = False
-        calls.register(self.state_keys, self.prepare_transfers, self.send_parts, self.subtract_parts, self.drop_parts)
+        self.deltas: PartDeltas
+        calls.register(self.state_keys, self.open_deltas, self.follow, self.load, self.read_residual)
+        self._calls = calls
         self.swap = WeightSwap()
         calls.register(self.swap_in)
         calls.register(self.check_local_parameters)
@@ -144,24 +140,25 @@ class RankModel:
             if one.name in self._parts and box_size(self._parts[one.name].box)
         }
 
-    def prepare_transfers(self, wait_factor: float) -> None:
-        """Set up the background transfers, after the last `bind`."""
-        device = next((slot.live.device for slot in self.slots.values()), HOST)
-        self._copies = BackgroundCopies(self._optimizers, self.copier, device, wait_factor, SystemClock())
-        half_fragment = max(one.num_values for one in self._manifest.fragments) // 2  # the other half is for buckets
-        self.corrections = Corrections(self._channel, self._parts_by_rank, half_fragment)
+    def open_deltas(self, sync_text: str, is_async: bool) -> None:
+        """Set up this rank's part of the pending deltas, after the last `bind`."""
+        slots = {name: slot for name, slot in self.slots.items() if not slot.place.is_buffers}
+        sync, device = SyncSettings.model_validate_json(sync_text), work_device(slots, is_async=is_async)
+        self.deltas = deltas = PartDeltas(self._manifest, sync, slots, self._parts, device)
+        self._calls.register(deltas.submit, deltas.drop, deltas.place)
+        if not self._channel.is_leader:
+            lane = self._channel.lane(Tag.PAYLOADS)
+            self._channel.connection.start_thread("payloads", lambda: serve_leader(lane, deltas))
 
     def start(self) -> None:
         """Install the hooks."""
-        if self._copies is not None and not self._channel.is_leader:  # the leader's executor has its own
-            self._copies.start()
         self.inner.start()
 
     def close(self) -> None:
-        """Remove the hooks. Idempotent."""
+        """Remove the hooks, and free the deltas. Idempotent."""
         self.inner.close()
-        if self._copies is not None:
-            self._copies.close()
+        if hasattr(self, "deltas"):
+            self.deltas.close()
 
     # ---------------------------------------------------------------------------------------------------------- syncing
 
@@ -186,9 +183,9 @@ class RankModel:
         if what == "frozen":
             out.copy_(local(self._frozen[name]))
         elif what == "exact":
-            read_exact([(self.slots[name], out)], self.copier)
+            read_exact(operands([(self.slots[name], out)], is_writing=False))
         elif what == "live":
-            self.copier.copy([(out, self.slots[name].live)])
+            out.copy_(self.slots[name].live)
         elif (residual := self.slots[name].rounding_residual) is not None:
             out.copy_(residual)
         else:
@@ -207,17 +204,15 @@ class RankModel:
         """Set these tensors, or subtract a correction. `wholes` are views of the flat `values`."""
         if is_replicated and self._topology.group is not None:
             device = self._group_device(names[0])
-            values = None if values is None else self.copier.moved([values], [device])[0]
             parts = self._transfer.broadcast(names, values, self._topology.group, device)
         else:
             parts = self._transfer.scatter(names, wholes or {})
         with self.inner.following(self._parameters(names)):
             change = subtract_exact if is_correction else write_exact
-            change([(self.slots[name], part) for name, part in parts.items()], self.copier)
+            change(operands([(self.slots[name], part) for name, part in parts.items()], is_writing=True))
 
     def swap_in(self, names: Sequence[str], *, wholes: Tensors | None = None) -> None:
         """Make this rank compute with other values of these tensors, until `swap_back`."""
-        self.finish_sending()
         self.swap.put((self.slots[name], part) for name, part in self._transfer.scatter(names, wholes or {}).items())
 
     def swap_back(self) -> None:
@@ -225,65 +220,24 @@ class RankModel:
         self._reshard()
         self.swap.restore()
 
-    def note_step(self) -> None:
-        """Record whether the optimizer steps since the last call ran the hook that waits for copies."""
-        if self._copies is not None:
-            self._will_wait = self._copies.will_wait
-            self._copies.forget_steps()
+    def follow(self, fragment: int, updates: Sequence[int], own: int | None, is_own: bool) -> None:
+        """See `PartDeltas.follow`."""
+        with self.inner.following(self._parameters(self._manifest.fragments[fragment].tensor_names)):
+            self.deltas.follow(fragment, updates, own, is_own)
 
-    def finish_sending(self) -> None:
-        """Block until this follower's parameters may be changed."""
-        if self._copies is not None:
-            self._copies.finish()
+    def load(
+        self, fragment: int, is_anchor_wanted: bool, has_residual: bool, *, wholes: Sequence[Tensors] = ()
+    ) -> None:
+        """Take this rank's part of the leader's anchor and residual, `wholes`. Followers may not want the anchor."""
+        names, (anchor, residual) = self._manifest.fragments[fragment].tensor_names, [*wholes, {}, {}][:2]
+        if is_anchor_wanted:
+            anchor = self._transfer.scatter(names, anchor)
+        self.deltas.load(fragment, anchor, self._transfer.scatter(names, residual) if has_residual else None)
 
-    def allows_thread(self, names: Sequence[str]) -> bool:
-        """Return whether another thread can read these parameters until the next optimizer step."""
-        lives = [self.slots[name].live for name in names if name in self.slots]
-        is_readable = all(one.is_cpu or self.copier.has_streams(one.device) for one in lives)
-        return is_readable and self._copies is not None and self._copies.guards(self._parameters(names))
-
-    def gatherer(self, fragment: int, buckets: Sequence[Sequence[str]]) -> Callable[[Tensors], None]:
-        """Return a function with which any thread does this rank's share of gathering a fragment as it is now."""
-        slots = {name: self.slots[name] for names in buckets for name in names if name in self.slots}
-        lives = {name: slot.live.detach() for name, slot in slots.items()}
-        boundary = self.copier.mark(lives.values())
-        transfer = Transfer(self._channel.lane(Tag.SNAPSHOTS + fragment), self._parts_by_rank)
-
-        def read(name: str, out: torch.Tensor) -> None:
-            self.copier.copy([(out, lives[name])], boundary)
-            add_residuals([(slots[name], out)])
-
-        def gather(wholes: Tensors) -> None:
-            try:
-                for names in buckets:
-                    transfer.gather(names, torch.float32, read, wholes)
-            except BaseException:  # the other side would keep waiting
-                self._channel.close()
-                raise
-
-        return gather
-
-    def send_parts(self, fragment: int, buckets: Sequence[Sequence[str]]) -> None:
-        """On a follower: send its parts of a fragment to the leader's `gatherer`, in the background if possible."""
-        if self._channel.is_leader or self._copies is None:
-            return
-        gather = self.gatherer(fragment, buckets)
-        if self._will_wait and all(map(self.allows_thread, buckets)):
-            self._copies.submit(lambda: gather({}))
-        else:
-            gather({})
-
-    @torch.no_grad()
-    def subtract_parts(self, number: int) -> None:
-        """Subtract a correction that `corrections` has received."""
-        assert self.corrections is not None
-        for names, parts in self.corrections.received.pop(number):
-            with self.inner.following(self._parameters(names)):  # the same on all ranks: it may communicate
-                subtract_exact([(self.slots[name], part) for name, part in parts.items()], self.copier)
-
-    def drop_parts(self, number: int) -> None:
-        assert self.corrections is not None
-        del self.corrections.received[number]
+    def read_residual(self, fragment: int, *, wholes: Tensors | None = None) -> None:
+        """Gather a fragment's residual on the leader."""
+        for name in self._manifest.fragments[fragment].tensor_names:
+            self._transfer.gather([name], torch.float32, partial(self.deltas.read_residual, fragment), wholes or {})
 
     @torch.no_grad()
     def is_finite(self, names: Sequence[str]) -> bool:
@@ -363,7 +317,7 @@ class RankModel:
         for fragment, theta in checkpoint.thetas.items():
             for one in (one for one in self._manifest.slices(fragment) if one.name in self.slots):
                 slot, box = self.slots[one.name], self._parts[one.name].box
-                write_exact([(slot, cut(slot.view_in(theta), box))], self.copier)
+                write_exact(operands([(slot, cut(slot.view_in(theta), box))], is_writing=True))
                 if one.name in checkpoint.lives:
                     residual = checkpoint.lags.get(one.name)
                     slot.restore(cut(checkpoint.lives[one.name], box), None if residual is None else cut(residual, box))

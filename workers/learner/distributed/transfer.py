@@ -12,8 +12,7 @@ from torch import distributed as dist
 
 from isles.proto.codec.torch_codec import HOST
 from isles.workers.learner.distributed.channel import LEADER, Channel
-from isles.workers.learner.distributed.layout import Part
-from isles.workers.learner.tensors.dtensors import Box, box_shape, box_size, cut
+from isles.workers.learner.tensors.dtensors import Box, Part, box_shape, box_size, cut
 
 Tensors = Mapping[str, torch.Tensor]
 
@@ -78,10 +77,6 @@ class Transfer:
         packed = _allocate(boxes, torch.float32, device) if values is None else values.to(device)
         dist.broadcast(packed, src=self._channel.ranks[LEADER], group=group)
         return dict(_unpack(packed, boxes))
-
-    def largest_part(self, names: Sequence[str]) -> int:
-        """On the leader: return the most values of these tensors that one follower holds."""
-        return max((sum(map(box_size, self._boxes(one, names).values())) for one in self._channel.followers), default=0)
 
     def _boxes(self, index: int, names: Sequence[str], *, only_owned: bool = False) -> dict[str, Box]:
         held = ((name, self._parts[index].get(name)) for name in names)

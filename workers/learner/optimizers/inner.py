@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
+from isles.workers.learner.devices.host_copies import NEW_MEMORY, HostCopies
 from isles.workers.learner.optimizers.copies import OptimizerParamCopies
 from isles.workers.learner.optimizers.declared_settings import DECLARED, DeclaredSettings
 from isles.workers.learner.optimizers.state import save_state
@@ -95,10 +96,10 @@ class InnerOptimizers:
         """State key -> whether it holds parameter copies."""
         return {prefix + key: flag for prefix, one in self._copies.items() for key, flag in one.is_copy_by_key.items()}
 
-    def save(self) -> dict[str, Any]:
+    def save(self, memory: HostCopies = NEW_MEMORY) -> dict[str, Any]:
         """Return a host copy of the state. Raises ConfigError if it cannot be checkpointed."""
         pairs = zip(self._optimizers, self.declared, strict=True)
-        states = [save_state(one) | {DECLARED: declared.groups} for one, declared in pairs]
+        states = [save_state(one, memory) | {DECLARED: declared.groups} for one, declared in pairs]
         return states[0] if self._is_single else {"optimizers": states}
 
     def load(self, saved: dict[str, Any], is_copy_by_key: Mapping[str, bool]) -> list[str]:

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from isles.proto.errors import KEEP_LEDGER, ConfigError
+from isles.workers.learner.devices.host_copies import NEW_MEMORY, HostCopies
 from isles.workers.learner.tensors.dtensors import is_dtensor
 from isles.workers.learner.tensors.inspection import has_memory
 
@@ -18,9 +19,9 @@ KIND: Final = "__isles_kind__"
 """Marks a dict that stands for a value that JSON and safetensors cannot hold."""
 
 
-def save_state(optimizer: Optimizer) -> dict[str, Any]:
+def save_state(optimizer: Optimizer, memory: HostCopies = NEW_MEMORY) -> dict[str, Any]:
     """Return a copy of the state. Raises ConfigError if it holds a value that cannot be stored."""
-    return dict(pack(optimizer.state_dict(), type(optimizer).__name__))
+    return dict(pack(optimizer.state_dict(), type(optimizer).__name__, memory))
 
 
 def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
@@ -99,7 +100,7 @@ def write_into(old: Any, new: Any, written: set[int]) -> Any:
     return old.copy_(new)
 
 
-def pack(value: Any, path: str) -> Any:
+def pack(value: Any, path: str, memory: HostCopies = NEW_MEMORY) -> Any:
     """Return a storable copy of a part of the state. `path` names it in errors."""
     match value:
         case None | int() | float() | str() | np.generic():
@@ -107,12 +108,12 @@ def pack(value: Any, path: str) -> Any:
         case torch.dtype() | torch.device():
             return {KIND: type(value).__name__, "name": str(value)}
         case dict() if all(isinstance(key, int | str) for key in value):
-            return {key: pack(one, f"{path}.{key}") for key, one in value.items()}
+            return {key: pack(one, f"{path}.{key}", memory) for key, one in value.items()}
         case list() | tuple():
-            return (list if isinstance(value, list) else tuple)(pack(one, path) for one in value)
+            return (list if isinstance(value, list) else tuple)(pack(one, path, memory) for one in value)
         case Tensor() if (parts := _decompose(value)) is not None:
-            return pack(parts, path)
-        case Tensor() if has_memory(copy := value.detach().to("cpu", copy=True)):
+            return pack(parts, path, memory)
+        case Tensor() if has_memory(copy := memory.copy(value)):
             return copy  # with its strides, since fused and 8-bit kernels read it as flat memory
     raise ConfigError(
         f"The optimizer state {path}, a {type(value).__name__}, cannot be checkpointed. Use an optimizer whose state "

@@ -102,7 +102,7 @@ class CheckpointSchedule:
         A trial finds that error and the size early. It is written only if the rate allows that, or ranks have begun.
         """
         begun, self._is_capturing = self._clock.now(), True
-        if self._writer is None or (checkpoint := self._capture(is_last)) is None:
+        if self._writer is None or self._writer.is_busy or (checkpoint := self._capture(is_last)) is None:
             return False
         ended, self._is_capturing = self._clock.now(), False
         self._num_bytes = self._writer.num_bytes(checkpoint)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from itertools import takewhile
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -24,12 +24,15 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.checkpoint import Checkpoint
-from isles.workers.learner.comm.delta_encoding import Encode
-from isles.workers.learner.comm.queues import DropPayload, FetchVersion, Mailbox
+from isles.workers.learner.comm.queues import Discard, DropPayload, FetchVersion, Mailbox
 from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.devices.host_copies import HostCopies
+from isles.workers.learner.devices.pinned import has_streams
+from isles.workers.learner.devices.timeline import timeline_of
 from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.sync.costs import Measure
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.device_deltas import DeviceDeltas, Parts
 from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,
@@ -52,26 +55,16 @@ from isles.workers.learner.sync.state_machine import NOT_FINITE, SyncStateMachin
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import BufferSlot
 from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_averages, restore_parameters
-from isles.workers.learner.tensors.snapshots import Snapshotter
 
 AWAIT_SECONDS: Final = 120.0
 """Longest wait without progress for a due version or an encoding; far longer than a healthy round."""
 SLICE_SECONDS: Final = 0.2
 """Longest wait between checks for a stop request."""
+MAPPED_BYTES_MIN: Final = 32 << 20
+"""From this size, freed memory always returns to the system, so another thread frees it."""
 
 NON_FINITE_REASON: Final = f"{NOT_FINITE}: NaN or infinity in the live values"
 """The reason for a reset that happens before anything was offered."""
-
-
-def prefetched_first(instructions: Sequence[Instruction], prefetched: set[int]) -> Sequence[Instruction]:
-    """Move the versions of these fragments to the front, but past no submission, reset or stop."""
-    if not prefetched:
-        return instructions
-    front = list(takewhile(lambda instruction: not isinstance(instruction, SubmitDelta | Reset | Stop), instructions))
-    front.sort(
-        key=lambda instruction: not (isinstance(instruction, ApplyVersion) and instruction.fragment in prefetched)
-    )
-    return [*front, *instructions[len(front) :]]
 
 
 class SyncExecutor:
@@ -90,11 +83,12 @@ class SyncExecutor:
         local_parameters: Mapping[str, torch.Tensor] = MappingProxyType({}),
         averages: Mapping[str, torch.Tensor] = MappingProxyType({}),
         check_model: Callable[[], None] = lambda: None,
+        parts: Parts | None = None,
     ) -> None:
         """Set up the executor. Checkpoints keep `buffers`, `local_parameters` and `averages`.
 
         `should_stop` ends waits. `check_model` runs before the model is read or written, and raises
-        ManifestError if it has changed.
+        ManifestError if it has changed. Without `parts`, the host does all arithmetic.
         """
         self._machine = machine
         self._flat = flat
@@ -105,15 +99,15 @@ class SyncExecutor:
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
-        self.deltas = DeltaBuffers(flat, machine.sync)
-        self.snapshots = Snapshotter(flat, optimizer, clock)
+        self.deltas = DeltaBuffers(flat, machine.sync) if parts is None else DeviceDeltas(flat, machine.sync, parts)
+        self.timeline = timeline_of(flat.device if parts is None else parts.own.device, clock)
+        self._memory = HostCopies(is_pinned=parts is not None and has_streams(parts.own.device))
         self.non_finite = NonFiniteWatch()
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
         self._awaited: set[int] = set()
         self._await_seconds = AWAIT_SECONDS * flat.wait_factor
         self._is_scanning = False
-        self._waits_charged = 0.0
         self.is_inconsistent = False
         """Whether the state machine may be ahead of the model, because a call is running or was interrupted."""
         self._comm_thread: CommThread
@@ -130,13 +124,11 @@ class SyncExecutor:
 
     def start(self) -> None:
         """Install the optimizer hooks."""
-        self.snapshots.start()
         self._optimizers.start()
 
     def close(self) -> None:
         """Remove the optimizer hooks. Idempotent; instructions are still executed afterwards."""
         self._optimizers.close()
-        self.snapshots.close()
 
     # ----------------------------------------------------------------------------------------------------------- events
 
@@ -233,15 +225,15 @@ class SyncExecutor:
 
     def execute(self, instructions: Sequence[Instruction]) -> None:
         """Execute instructions in order. Raises FencedError or RefusedError for Stop."""
-        since = self._clock.now()
+        since = None
         if any(isinstance(instruction, SubmitDelta | ApplyVersion | Reset) for instruction in instructions):
+            since = self.timeline.now()
             self.check_model()
         is_non_finite = False
-        submitted = [instruction for instruction in instructions if isinstance(instruction, SubmitDelta)]
-        for instruction in prefetched_first(instructions, self._flat.prefetched):
+        for instruction in instructions:
             match instruction:
                 case SubmitDelta():
-                    self._submit_delta(instruction, is_last=instruction is submitted[-1])
+                    self._submit_delta(instruction)
                     since = self._charge("submit", instruction.fragment, since)
                 case ApplyVersion():
                     self._apply(instruction)
@@ -265,12 +257,9 @@ class SyncExecutor:
         if is_non_finite:
             self._reset_non_finite()
 
-    def _charge(self, measure: Measure, fragment: int, since: float) -> float:
-        """Record the time since `since`, and the optimizer's waits for snapshots, as overhead. Return the time now."""
-        now, waited = self._clock.now(), self.snapshots.seconds_waited
-        self._comm_thread.costs.add(measure, now - since + waited - self._waits_charged, fragment)
-        self._waits_charged = waited
-        return now
+    def _charge(self, measure: Measure, fragment: int, since: object) -> object:
+        """Record the time since that moment as overhead. Return the moment now."""
+        return self.timeline.measure(since, partial(self._comm_thread.costs.add, measure, fragment=fragment))
 
     def check_model(self) -> None:
         """Raise ManifestError, now and in later steps, if the model has changed in an unsupported way."""
@@ -280,30 +269,21 @@ class SyncExecutor:
             self._mailbox.fail(error)
             raise
 
-    def _submit_delta(self, instruction: SubmitDelta, *, is_last: bool) -> None:
-        """Copy the live parameters to the host and queue them for encoding. This is the only copy made.
-
-        Where possible another thread makes it, before the parameters next change.
-        """
-        delta = self.deltas.borrow(instruction.id)
+    def _submit_delta(self, instruction: SubmitDelta) -> None:
+        taken = self.deltas.take(instruction, self._comm_thread.codec_of(instruction.fragment))
         self._encoding.add(instruction.id)
         self._mailbox.open_fragments.add(instruction.fragment)
-        self.snapshots.take(
-            instruction.fragment,
-            lambda theta: self._comm_thread.submit(Encode(instruction, delta, theta)),
-            is_last=is_last,
-        )
+        self._comm_thread.submit(taken)
 
     def _apply(self, instruction: ApplyVersion) -> None:
-        """Move the live parameters toward the anchor, which the communication thread has already advanced."""
-        self.snapshots.finish()
+        """Move the live parameters toward the newest version that the communication thread has built."""
         with self._optimizers.following(self._flat.parameters(instruction.fragment)):
             unneeded = self.deltas.follow(instruction.fragment, is_own=instruction.subtract is not None)
-        self.snapshots.free_in_background(instruction.fragment, unneeded)
+        if 4 * self._flat.num_values[instruction.fragment] >= MAPPED_BYTES_MIN:
+            self._comm_thread.submit(Discard(unneeded))
 
     def _reset(self, instruction: Reset) -> None:
         self._comm_thread.estimate = None  # it counts the work that is discarded here
-        self.snapshots.finish()
         parameters = self._flat.parameters(instruction.fragment)
         is_non_finite = instruction.is_not_finite or not self._flat.is_finite(instruction.fragment)  # or restored so
         with self._optimizers.following(parameters):
@@ -361,7 +341,7 @@ class SyncExecutor:
         """Copy the learner's state. Return None while a payload is being encoded; retry at the next boundary.
 
         New contributions are held until then, so a retry soon succeeds. The last checkpoint, and those of a
-        deterministic run, wait for the encoding instead.
+        deterministic run, wait for the encoding instead. It may overwrite the tensors of the previous checkpoint.
         """
         if self._encoding:
             self.dispatch_events()
@@ -371,6 +351,7 @@ class SyncExecutor:
             self._wait(timer, "this worker to encode a payload")
             self.dispatch_events()
         self._machine.hold_contributions(is_held=bool(self._encoding))
+        self._memory.rewind()
         deltas = {} if self._encoding else self.deltas.snapshots()
         if self._encoding or self.deltas.is_inconsistent:
             return None
@@ -381,7 +362,7 @@ class SyncExecutor:
         lives: dict[str, torch.Tensor] = {}
         lags: dict[str, torch.Tensor] = {}
         for fragment in deltas:
-            for kept, found in zip((lives, lags), self._flat.rounded(fragment), strict=True):
+            for kept, found in zip((lives, lags), self._flat.rounded(fragment, self._memory), strict=True):
                 kept.update(found)
         residuals = {fragment: delta.residual for fragment, delta in deltas.items() if delta.residual is not None}
         return Checkpoint(
@@ -393,7 +374,7 @@ class SyncExecutor:
             tokens=tokens,
             cursor=dict(self._machine.cursor),
             books=states,
-            thetas={fragment: self._flat.gather(fragment) for fragment in deltas},
+            thetas={fragment: self._save_parameters(fragment) for fragment in deltas},
             anchors={fragment: delta.anchor for fragment, delta in deltas.items()},
             residuals=residuals,
             anchor_versions={fragment: delta.version for fragment, delta in deltas.items()},
@@ -411,12 +392,15 @@ class SyncExecutor:
         """Whether `capture_checkpoint` itself writes files, so that the training thread waits for the disk."""
         return False
 
+    def _save_parameters(self, fragment: int) -> torch.Tensor:
+        return self._flat.gather(fragment, self._memory.empty([self._flat.num_values[fragment]], torch.float32))
+
     def _save_local_state(self) -> dict[str, Any]:
         """Return the checkpoint's fields for what is not synchronised."""
         buffers = {name: saved for name, slot in self._buffers.items() if (saved := slot.saved()) is not None}
         for name, parameter in (*self._local_parameters.items(), *self._averages.items()):
-            buffers[name] = parameter.detach().to("cpu", copy=True).contiguous()
-        return {"buffers": buffers, "optimizer_state": self._optimizers.save()}
+            buffers[name] = self._memory.copy(parameter).contiguous()
+        return {"buffers": buffers, "optimizer_state": self._optimizers.save(self._memory)}
 
     @property
     def is_copy_by_key(self) -> dict[str, bool]:
@@ -449,7 +433,7 @@ class SyncExecutor:
             if state.base is None:
                 continue
             opened = state.open if fragment not in checkpoint.subtracted else None
-            self.deltas.open(
+            self.deltas.restore(
                 fragment,
                 checkpoint.anchors[fragment].clone(),  # a view would keep the whole checkpoint file mapped
                 checkpoint.residuals[fragment].clone() if fragment in checkpoint.residuals else None,

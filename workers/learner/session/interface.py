@@ -72,8 +72,6 @@ class LearnerSession(Protocol):
         self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
     ) -> None: ...
 
-    def wait_for_snapshot(self) -> None: ...
-
     def begin_validation(self) -> None:
         """Make the model compute with the global parameters."""
 

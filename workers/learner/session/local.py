@@ -185,6 +185,7 @@ class LocalSession(LearnerSession):
     def take_step(self, step: StepReport) -> None:
         """Record one inner step of the whole learner."""
         parts = self._active_parts
+        parts.executor.timeline.end_step()
         own_progress, begun = parts.own_progress, self._options.clock.now()
         own_progress.thread.claim()
         if any(step.readings):
@@ -215,7 +216,6 @@ class LocalSession(LearnerSession):
         while (until := parts.machine.wait_until) is not None:
             if parts.run_progress.budget_reached or self._must_stop() or (until == math.inf and has_signal()):
                 break
-            parts.executor.snapshots.finish()
             parts.comm_thread.mailbox.wait(min(SLICE_SECONDS, until - clock.now()))
             if parts.checkpoints.has_unsaved_steps:  # a checkpoint that is due holds contributions back
                 parts.checkpoints.write_if_due()
@@ -291,7 +291,6 @@ class LocalSession(LearnerSession):
         if self._is_flushing:
             parts.comm_thread.mailbox.wait(timeout_seconds)
         parts.executor.process_pending(DrainRequested())
-        parts.executor.snapshots.finish()
         own_progress = parts.own_progress
         if not self._is_flushing:
             self._is_flushing = True
@@ -327,9 +326,6 @@ class LocalSession(LearnerSession):
         parts.machine.release_shards(returned)
         parts.shard_request = RequestShards(num_wanted, dict(returned), total, tuple(groups))
         parts.comm_thread.submit(parts.shard_request)
-
-    def wait_for_snapshot(self) -> None:
-        self.parts.executor.snapshots.finish()
 
     def ignore_peers(self) -> None:
         """See `Learner.ignore_peers`."""
@@ -368,7 +364,6 @@ class LocalSession(LearnerSession):
         if self.has_left:
             return machine.is_drained
         executor.check_model()
-        executor.snapshots.finish()
         executor.close()  # no more optimizer steps follow
         if self._options.privacy is not None and not self.stop_requested:
             self._options.privacy.stop()
@@ -388,6 +383,7 @@ class LocalSession(LearnerSession):
             atexit.register(parts.comm_thread.stop, leave_seconds=LEAVE_SECONDS)
         else:
             parts.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
+        executor.deltas.close()
         if is_final_wanted:
             if machine.is_drained:
                 executor.load_anchors()
@@ -452,6 +448,7 @@ class LocalSession(LearnerSession):
                 was_lingering, self._is_lingering = self._is_lingering, False
                 parts.comm_thread.stop(leave_seconds=LEAVE_SECONDS if was_lingering else 0.0)
                 atexit.unregister(parts.comm_thread.stop)
+            parts.executor.deltas.close()
             parts.checkpoints.wait()
         if self._options.privacy is not None:
             self._options.privacy.close()

@@ -12,19 +12,24 @@ from typing import Any, Protocol
 from torch import nn
 from torch.optim import Optimizer
 
+from isles.proto.codec.torch_codec import HOST
 from isles.proto.observability.logs import Logger
 from isles.proto.run.manifest import Manifest, Role
 from isles.workers.learner.checkpoint import Checkpoint
 from isles.workers.learner.comm.join import Joined
 from isles.workers.learner.distributed.group import RankGroup
+from isles.workers.learner.distributed.parts import GroupParts
 from isles.workers.learner.distributed.shard_files import for_this_rank
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.options import Options
+from isles.workers.learner.sync.device_deltas import Parts
 from isles.workers.learner.sync.events import ApplyVersion
+from isles.workers.learner.sync.part_deltas import PartDeltas, work_device
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.dtensors import is_dtensor
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import NO_ROLES, ModelTensors, describe
+from isles.workers.learner.tensors.windows import whole_parts
 
 
 class ModelAccess(Protocol):
@@ -82,7 +87,11 @@ class LocalAccess(ModelAccess):
         self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
     ) -> tuple[FlatModel, SyncExecutor]:
         options, tensors = self._options, joined.tensors
-        flat = FlatModel(tensors, joined.manifest, options.copier)
+        flat, parts = FlatModel(tensors, joined.manifest), None
+        slots = flat.slots()
+        if (device := work_device(slots, is_async=options.has_async_copies)) != HOST:
+            held = whole_parts(slot.place for slot in slots.values())
+            parts = Parts(PartDeltas(joined.manifest, machine.sync, slots, held, device), flat)
         executor = SyncExecutor(
             machine,
             flat,
@@ -91,6 +100,7 @@ class LocalAccess(ModelAccess):
             local_parameters=tensors.local_parameters,
             averages=tensors.averages,
             check_model=options.checks.before_checkpoint,
+            parts=parts,
             should_stop=should_stop,
             clock=options.clock,
             log=log,
@@ -126,13 +136,14 @@ class GroupAccess(ModelAccess):
     def bind(
         self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
     ) -> tuple[FlatModel, SyncExecutor]:
-        options, flat = self._options, self._group.flatten(joined.manifest)
-        self._group.calls.ask(self._group.rank.prepare_transfers, flat.wait_factor)
+        options, group, flat = self._options, self._group, self._group.flatten(joined.manifest)
+        group.calls.ask(group.rank.open_deltas, machine.sync.model_dump_json(), options.has_async_copies)
         executor = GroupExecutor(
             self._group,
             machine,
             options.optimizers,
             check_model=self._group.check,
+            parts=GroupParts(group.calls, group.rank, group.layout, flat),
             should_stop=should_stop,
             clock=options.clock,
             log=log,
@@ -163,7 +174,6 @@ class GroupExecutor(SyncExecutor):
         self._optimizers = group.rank.inner
 
     def start(self) -> None:
-        self.snapshots.start()
         self._ask(self._rank.start)
 
     def adopt_copies(self, is_copy_by_key: Mapping[str, bool]) -> None:

@@ -33,7 +33,6 @@ from isles.workers.learner.environment import (
 )
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.sync.short_run import StepCount
-from isles.workers.learner.tensors.copier import Copier
 
 NAME_RULE: Final = (
     f"up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and underscores, starting and ending with a "
@@ -50,7 +49,7 @@ class Options:
     local_tensors: tuple[str, ...]
     checks: Checks
     process_group: ProcessGroup | None
-    copier: Copier
+    has_async_copies: bool
     route: Route
     hello: Hello
     """The first message to the broker. Its ID is empty if the user chose none."""
@@ -150,10 +149,10 @@ def resolve_checkpoint_dir(folder: Path | str | FromEnv | None) -> Path | None:
     return None if folder is None else Path(folder)
 
 
-def resolve_copier(device_copies: str | FromEnv) -> Copier:
-    """Return the copier for this mode. Raises ConfigError for an unknown one."""
+def is_async(device_copies: str | FromEnv) -> bool:
+    """Return whether the mode is `async`. Raises ConfigError for an unknown one."""
     if isinstance(device_copies, FromEnv):
         device_copies = worker_settings("device_copies").device_copies
     if device_copies not in ("async", "blocking"):
         raise ConfigError(f"device_copies = {device_copies!r} is invalid. Use 'async' or 'blocking'.")
-    return Copier(is_async=device_copies == "async")
+    return device_copies == "async"

@@ -17,7 +17,6 @@ from isles.workers.learner.sync.non_finite import NonFiniteWatch
 from isles.workers.learner.sync.short_run import ShortRunWatch
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.telemetry import Reporter
-from isles.workers.learner.tensors.snapshots import Snapshotter
 
 
 class OwnProgress:
@@ -26,7 +25,6 @@ class OwnProgress:
     Args:
         options: The learner's configuration.
         machine: Its sync state machine.
-        snapshots: Its parameter snapshots, for which the optimizer may wait.
         reporter: Summarises the metrics of `Learner.step`.
         non_finite: Knows whether it keeps computing NaN.
         tokens: The tokens that earlier incarnations trained on.
@@ -36,7 +34,6 @@ class OwnProgress:
         self,
         options: Options,
         machine: SyncStateMachine,
-        snapshots: Snapshotter,
         reporter: Reporter,
         non_finite: NonFiniteWatch,
         tokens: int,
@@ -52,6 +49,8 @@ class OwnProgress:
         """Set in a run that paces its sites."""
         self.peak_rate = self.scale_max = 0.0
         """As in PROGRESS."""
+        self.seconds_blocked = 0.0
+        """See `Learner.seconds_blocked`."""
         self.seconds_waited = 0.0
         """See `Learner.seconds_waited`. It grows during a wait, which shows the broker that this thread is alive."""
         self.thread = ThreadUse()
@@ -61,16 +60,10 @@ class OwnProgress:
         self._clock = options.clock
         self._privacy = options.privacy
         self._machine = machine
-        self._snapshots = snapshots
         self._reporter = reporter
         self._non_finite = non_finite
         self._reported_faults: tuple[bool, int] = False, 0
-        self._seconds_in_step = self._seconds_paced = self._stepped_at = self._report_at_tokens = 0.0
-
-    @property
-    def seconds_blocked(self) -> float:
-        """See `Learner.seconds_blocked`."""
-        return self._seconds_in_step + self._snapshots.seconds_waited
+        self._seconds_paced = self._stepped_at = self._report_at_tokens = 0.0
 
     @property
     def is_report_due(self) -> bool:
@@ -107,7 +100,7 @@ class OwnProgress:
     def end_step(self, begun: float) -> None:
         """Count the time since `begun` as blocked, except for pacing, and start timing the next inner step."""
         self.restart_step_timer()
-        self._seconds_in_step += self._stepped_at - begun - self._seconds_paced
+        self.seconds_blocked += self._stepped_at - begun - self._seconds_paced
 
     def count_wait(self) -> None:
         """Count the time since the end of the step, or since the last call, as a wait for a round."""

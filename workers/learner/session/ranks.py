@@ -48,7 +48,6 @@ class RankSession(LearnerSession):
             learner=options.hello.id,
             local_tensors=options.local_tensors,
             averages=options.averages,
-            copier=options.copier,
             timeout_seconds=options.join_timeout_seconds,
             should_stop=options.should_stop,
         )
@@ -118,7 +117,6 @@ class RankSession(LearnerSession):
             whole.readings = [reading for one in steps for reading in one.readings]
             self._local.take_step(whole)
 
-        self._group.rank.note_step()
         self._call_on_model("step", lead, lambda: _pack_step(report()))
         self._local.follow_decay(self.view, self.record)
 
@@ -150,13 +148,6 @@ class RankSession(LearnerSession):
         vars(self.view)["is_awaiting_shards"] = True  # until the next call brings the leader's value
         if self._group.calls.channel.is_leader:
             self._local.request_shards(num_wanted, returned, total, groups)
-
-    def wait_for_snapshot(self) -> None:
-        if not self.is_started:
-            raise not_started(self.label)
-        if self._local.is_started:
-            self._local.parts.executor.snapshots.finish()
-        self._group.rank.finish_sending()
 
     def begin_validation(self) -> None:
         if self.holds_final is None:

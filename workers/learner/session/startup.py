@@ -302,7 +302,7 @@ class Startup:
             executor.adopt_copies(self._loaded.is_copy_by_key)
         if is_abandoned:
             executor.drop_optimizer_state()  # which the script may have loaded
-        own_progress = OwnProgress(options, machine, executor.snapshots, reporter, executor.non_finite, tokens)
+        own_progress = OwnProgress(options, machine, reporter, executor.non_finite, tokens)
         executor.comm_thread = CommThread(
             self._connection,
             record.sync,

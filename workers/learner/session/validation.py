@@ -58,7 +58,6 @@ class SiteValidation:
         if final_versions is not None:
             self._versions = dict(final_versions)
         else:
-            self._executor.snapshots.finish()
             self._executor.check_model()
             self._versions = self._executor.deltas.swap_in()
         self._comm_thread.is_validating = True

@@ -1,8 +1,8 @@
-"""A learner's pending deltas, updated in place by two threads.
+"""A learner's pending deltas on the host, updated in place by two threads. See `device_deltas` for GPUs and ranks.
 
     codec thread                            training thread, between inner steps
-    advance   make a version the anchor     borrow     take a snapshot to encode
-    release   end a borrow                  follow     move the live parameters toward the anchor
+    advance   make a version the anchor     take       copy a fragment to encode
+    release   end that use                  follow     move the live parameters toward the anchor
                                             reset      discard unmerged work
                                             snapshots  read everything for a checkpoint
 
@@ -16,12 +16,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from threading import Lock
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import torch
 
 from isles.proto.codec.buffer_changes import marked
 from isles.proto.codec.chunks import spans
+from isles.proto.codec.frame import Buffer
 from isles.proto.codec.torch_codec import add_decoded
 from isles.proto.errors import HangError
 from isles.proto.run.features import ABSOLUTE_BUFFERS
@@ -31,12 +32,18 @@ from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
 from isles.workers.learner.sync.changing_buffers import ChangingBuffers
 from isles.workers.learner.sync.delta import PendingDelta, Replace
+from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel, FlatViews
+
+if TYPE_CHECKING:
+    from isles.workers.learner.sync.device_deltas import Quantised
 
 WAIT_SECONDS: Final = 60.0
 """Lock timeout. A lock is normally held about as long as decoding a fragment takes."""
 CHUNK_VALUES: Final = 1 << 15
 """Values handled at a time: 128 KiB, so that three such chunks stay in a core's own cache."""
+UPDATES_MAX: Final = 4
+"""Most updates that a GPU or the ranks add at once. After more, they load the version itself."""
 CHECKPOINT: Final = "checkpoint"
 """Marks a reader that never releases the buffers."""
 
@@ -50,6 +57,18 @@ class CachedVersion:
 
     version: int
     values: torch.Tensor
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """A contribution that the host has yet to encode."""
+
+    take: SubmitDelta
+    codec: str
+    delta: PendingDelta[torch.Tensor]
+    """A snapshot of the pending delta."""
+    theta: torch.Tensor
+    """A private copy of the live parameters, [num_values] float32 on the host. Encoding may overwrite it."""
 
 
 class _FragmentLock:
@@ -130,14 +149,36 @@ class DeltaBuffers:
         delta.open = own
         self._deltas[fragment] = delta
 
+    def restore(
+        self,
+        fragment: int,
+        anchor: torch.Tensor,
+        residual: torch.Tensor | None,
+        *,
+        version: int,
+        own: ContributionId | None,
+    ) -> None:
+        """Create a fragment's delta from a checkpoint, on the training thread."""
+        self.open(fragment, anchor, residual, version=version, own=own)
+
+    def close(self) -> None:
+        """Free what a device holds. Afterwards, only `advance`, `reset` and `swap_in` may be called. Idempotent."""
+
     # ------------------------------------------------------------------------------------------------- the codec thread
 
     def advance(
-        self, fragment: int, version: int, values: torch.Tensor, merged: ContributionId | None, payload: bytes | None
+        self,
+        fragment: int,
+        version: int,
+        values: torch.Tensor,
+        merged: ContributionId | None,
+        payload: bytes | None,
+        updates: Sequence[Buffer] = (),
     ) -> None:
         """Make `values`, [num_values] float32, the anchor if `version` is newer.
 
         `merged` is this learner's contribution in that version, if any, and `payload` its bytes, if available.
+        `updates` are the payloads of the last versions up to this one, if it was built from them.
         """
         with self._locks[fragment]:
             delta = self._deltas.get(fragment)
@@ -152,8 +193,6 @@ class DeltaBuffers:
                 delta.set_anchor(version, values, residual, is_own=own is not None)
                 self._readers.pop(fragment, None)
                 self._corrections[fragment] = self._flat.views(fragment, residual)
-                if delta.is_rebased(is_own=own is not None):
-                    self._flat.prefetch(fragment, self._corrections[fragment])
 
     def release(self, named: ContributionId) -> None:
         """Release the buffers of a contribution whose encoding has finished or failed."""
@@ -162,7 +201,7 @@ class DeltaBuffers:
                 del self._readers[named.fragment]
 
     def _residual_on(
-        self, delta: PendingDelta[torch.Tensor], newer: torch.Tensor, own: bytes | None, *, is_read: bool
+        self, delta: PendingDelta[torch.Tensor], newer: torch.Tensor, own: Buffer | None, *, is_read: bool
     ) -> torch.Tensor:
         """Compute `delta.residual_on(newer, decoded)` bit for bit, reusing the anchor unless it has a reader."""
         out = torch.empty_like(newer) if is_read else delta.anchor
@@ -184,6 +223,10 @@ class DeltaBuffers:
         """Note what an inner step has done to the buffers, if that is wanted."""
         if self._changing is not None and self._changing.is_comparing:
             self._changing.observe_step()
+
+    def take(self, instruction: SubmitDelta, codec: str) -> Taken | Quantised:
+        """Take what another thread needs to encode a contribution. The parameters may change once this returns."""
+        return Taken(instruction, codec, self.borrow(instruction.id), self._flat.gather(instruction.fragment))
 
     def borrow(self, named: ContributionId) -> PendingDelta[torch.Tensor]:
         """Return a snapshot to encode as contribution `named`. It stays unchanged until `release`."""
@@ -225,9 +268,12 @@ class DeltaBuffers:
         versions = {}
         for fragment in sorted(self):
             with self._locks[fragment]:
-                self._flat.swap_in(fragment, self._deltas[fragment].anchor)
-                versions[fragment] = self._deltas[fragment].version
+                versions[fragment], values = self._newest(fragment)
+                self._flat.swap_in(fragment, values)
         return versions
+
+    def _newest(self, fragment: int) -> tuple[int, torch.Tensor]:
+        return self._deltas[fragment].version, self._deltas[fragment].anchor
 
     def snapshots(self) -> dict[int, PendingDelta[torch.Tensor]]:
         """Return fragment -> snapshot. The vectors are never modified afterwards."""

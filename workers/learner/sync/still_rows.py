@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
@@ -46,13 +46,20 @@ def _has_still_part(tensor: TensorSlice, share: float, vectors: Sequence[Vector]
 
 
 def _has_still_row(tables: Sequence[Vector], share: float) -> bool:
-    shrinking_max = STILL_SHARE * share if tables[0].shape[1] == ROW_VALUES else 0.0
     for first, last in spans(len(tables[0]), CHUNK_ROWS):
         theta, *before = (table[first:last] for table in tables)
         with np.errstate(all="ignore"):  # the codec reports non-finite values
-            moved = sum(before) - theta
-            shrinking = (moved * theta).sum(axis=1) / np.square(theta).sum(axis=1)
-            moved -= shrinking.clip(0, shrinking_max)[:, None] * theta
-            if (np.abs(moved).max(axis=1) < ROUNDING * np.abs(theta).max(axis=1)).any():
+            if still_rows(np, theta, sum(before) - theta, share).any():
                 return True
     return False
+
+
+def still_rows(library: Any, theta: Any, moved: Any, shares: Any) -> Any:
+    """Return which rows are still, given their first values and their delta, both [rows, at most ROW_VALUES].
+
+    They are arrays of `library`, numpy or torch. `shares` is the share that the decay took, of all rows or of each.
+    """
+    if theta.shape[1] == ROW_VALUES:
+        shrinking = (moved * theta).sum(1) / (theta * theta).sum(1)
+        moved = moved - library.minimum(shrinking.clip(0, None), STILL_SHARE * shares)[:, None] * theta
+    return library.amax(abs(moved), 1) < ROUNDING * library.amax(abs(theta), 1)

@@ -1,1 +1,1 @@
-"""Access to model tensors: inspection, flat vectors, snapshots and device selection."""
+"""Access to model tensors: inspection, flat vectors, exact values and windows."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
 
 import torch
 
@@ -17,6 +17,14 @@ if TYPE_CHECKING:
 
 Box = Sequence[Sequence[int]]
 """A rectangular part of a tensor: start and stop for each dimension."""
+
+
+class Part(NamedTuple):
+    """One rank's part of a tensor."""
+
+    box: Box
+    is_owned: bool
+    """Whether it is read from this rank: the first one that holds it. It is written to all of them."""
 
 
 def is_dtensor(value: object) -> TypeGuard[DTensor]:

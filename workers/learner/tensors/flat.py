@@ -12,17 +12,16 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.rules.sizing import FRAGMENT_VALUES
 from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.workers.learner import private_names
-from isles.workers.learner.tensors.copier import BLOCKING, Copier
+from isles.workers.learner.devices.host_copies import NEW_MEMORY, HostCopies
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, allows_threads
 from isles.workers.learner.tensors.slots import (
     Parts,
     TensorSlot,
-    add_residuals,
+    operands,
     read_exact,
     subtract_exact,
     write_exact,
 )
-from isles.workers.learner.tensors.staging import Staging
 from isles.workers.learner.tensors.swap import WeightSwap
 
 BUCKET_VALUES: Final = 1 << 21
@@ -57,10 +56,9 @@ class FlatModel:
 
     withheld: frozenset[str] = frozenset()
     """See `ModelTensors.withheld`."""
-    _staging: Staging | None = None
 
-    def __init__(self, tensors: ModelTensors, manifest: Manifest, copier: Copier = BLOCKING) -> None:
-        self._arrange(manifest, copier)
+    def __init__(self, tensors: ModelTensors, manifest: Manifest) -> None:
+        self._arrange(manifest)
         self.swap, self.withheld = WeightSwap(), tensors.withheld
         sources: dict[str, nn.Parameter | BufferSlot] = {**tensors.parameters, **tensors.buffers}
         self._slots = tuple(
@@ -68,14 +66,8 @@ class FlatModel:
             for places in self._places
         )
         self.device = self._slots[0][0].live.device
-        if copier.has_streams(self.device):
-            trained = {
-                one.fragment_id: self._slots[one.fragment_id] for one in manifest.fragments if not one.is_buffers
-            }
-            self._staging = Staging(trained, self.device, copier)
 
-    def _arrange(self, manifest: Manifest, copier: Copier) -> None:
-        self.copier = copier
+    def _arrange(self, manifest: Manifest) -> None:
         self.num_values = tuple(fragment.num_values for fragment in manifest.fragments)
         self.wait_factor = max(1.0, max(self.num_values) / FRAGMENT_VALUES)
         """Scales time limits for work on a fragment: a large tensor stays whole, and may be many times the target."""
@@ -92,6 +84,12 @@ class FlatModel:
     def parameters(self, fragment: int) -> tuple[nn.Parameter, ...]:
         """Return a fragment's parameters in manifest order; empty for the buffer fragment."""
         return tuple(slot.source for slot in self._slots[fragment] if isinstance(slot.source, nn.Parameter))
+
+    def slots(self) -> dict[str, TensorSlot]:
+        """Return the slots of all parameters by name."""
+        return {
+            slot.place.name: slot for slots in self._slots[: self.manifest.num_parameter_fragments] for slot in slots
+        }
 
     def places(self, fragment: int) -> Sequence[TensorSlice]:
         """Return the positions of a fragment's tensors. Thread-safe."""
@@ -124,47 +122,16 @@ class FlatModel:
         slots = self._slots[bucket.fragment][bucket.slots]
         if all(slot.dtype == torch.float32 and not slot.is_words and slot.live.is_cpu for slot in slots):
             return torch.cat([slot.live.detach().reshape(-1) for slot in slots], out=out)
-        self._before_read(bucket.fragment)
-        read_exact(self._parts(bucket, out), self.copier)
-        return out
+        is_small = len(out) <= 2 * BUCKET_VALUES  # each copy to the host waits for the device, so make only one
+        joined = torch.empty_like(out, device=self.device) if is_small and out.device != self.device else out
+        read_exact(operands(self._parts(bucket, joined), is_writing=False))
+        return out if joined is out else out.copy_(joined)
 
     def views(self, fragment: int, vector: torch.Tensor) -> FlatViews:
         """Split the start of `vector`, float32 on the host, into the fragment's tensor shapes. Thread-safe."""
         values, places = vector[: self.num_values[fragment]], self._places[fragment]
         split = torch.split(values, [place.stop - place.start for place in places])
         return FlatViews(values, tuple(part.view(place.shape) for part, place in zip(split, places, strict=True)))
-
-    def background_reader(self, fragment: int) -> Callable[[torch.Tensor], None] | None:
-        """Return a function with which any thread can gather the fragment as it is now, or None if there is none.
-
-        The fragment must not be written until the function has returned. It keeps the tensors' storage even if a
-        parameter's data is reassigned meanwhile.
-        """
-        if (native_params := self._exact_on_host(fragment)) is not None:
-            held = [live.detach() for live in native_params]
-            return lambda out: copy_parts(self.views(fragment, out), held)
-        lives = [slot.live.detach() for slot in self._slots[fragment]]
-        if not all(self.copier.has_streams(live.device) for live in lives):
-            return None
-        boundary = self.copier.mark(lives)
-
-        def read(out: torch.Tensor) -> None:
-            parts = self.views(fragment, out).parts
-            self.copier.copy(zip(parts, lives, strict=True), boundary)
-            self._before_read(fragment)
-            add_residuals(zip(self._slots[fragment], parts, strict=True))
-
-        return read
-
-    def prefetch(self, fragment: int, correction: FlatViews) -> None:
-        """Upload a correction for `subtract`, if there is room. Any thread may, while no other writes the fragment."""
-        if self._staging is not None:
-            self._staging.prefetch(fragment, correction.values)
-
-    @property
-    def prefetched(self) -> set[int]:
-        """The fragments whose corrections are on the device. Subtracting from another one may discard them."""
-        return set() if self._staging is None else self._staging.prefetched
 
     def scatter(self, fragment: int, values: torch.Tensor) -> None:
         """Set a fragment's exact values from `values`, [num_values] float32."""
@@ -174,8 +141,7 @@ class FlatModel:
     @torch.no_grad()
     def scatter_bucket(self, bucket: Bucket, values: torch.Tensor) -> None:
         """Set a bucket's exact values from float32 `values`."""
-        self._before_write(bucket.fragment)
-        write_exact(self._parts(bucket, values), self.copier)
+        write_exact(operands(self._parts(bucket, values), is_writing=True))
 
     def swap_in(self, fragment: int, values: torch.Tensor) -> None:
         """Make the model compute with `values`, [num_values] float32, until `swap.restore`."""
@@ -184,32 +150,27 @@ class FlatModel:
     @torch.no_grad()
     def subtract(self, fragment: int, correction: FlatViews) -> None:
         """Subtract `correction` from a fragment's exact values, in one allocation-free pass where possible."""
-        if self._staging is not None and self._staging.subtract(fragment, correction.values):
-            return
-        self._before_write(fragment)
         if (native_params := self._exact_on_host(fragment)) is not None:
             private_names.foreach_sub(native_params, correction.parts)
         else:
-            subtract_exact(list(zip(self._slots[fragment], correction.parts, strict=True)), self.copier)
+            subtract_exact(operands(list(zip(self._slots[fragment], correction.parts, strict=True)), is_writing=True))
 
     @torch.no_grad()
     def is_finite(self, fragment: int) -> bool:
-        self._before_read(fragment)
         return all(slot.is_finite() for slot in self._slots[fragment])
 
     @torch.no_grad()
-    def rounded(self, fragment: int) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
+    def rounded(
+        self, fragment: int, memory: HostCopies = NEW_MEMORY
+    ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         """Return a fragment's non-float32 live tensors and its rounding residuals.
 
         Both are host copies by name, in their own shapes. With the gathered vector they restore it bit for bit.
         """
         slots = [slot for slot in self._slots[fragment] if slot.dtype != torch.float32 and not slot.is_words]
-        native_params = {one.place.name: torch.empty(one.place.shape, dtype=one.dtype, device=HOST) for one in slots}
-        self.copier.copy((native_params[slot.place.name], slot.live) for slot in slots)
-        self._before_read(fragment)
-        return native_params, {
-            slot.place.name: _copied(slot.rounding_residual) for slot in slots if slot.rounding_residual is not None
-        }
+        native_params = {one.place.name: memory.empty(one.place.shape, one.dtype).copy_(one.live) for one in slots}
+        residuals = {one.place.name: one.rounding_residual for one in slots if one.rounding_residual is not None}
+        return native_params, {name: memory.empty(one.shape, one.dtype).copy_(one) for name, one in residuals.items()}
 
     @torch.no_grad()
     def restore(
@@ -240,21 +201,3 @@ class FlatModel:
 
     def _parts(self, bucket: Bucket, values: torch.Tensor) -> Parts:
         return [(one, one.view_in(values, bucket.values.start)) for one in self._slots[bucket.fragment][bucket.slots]]
-
-    def _before_read(self, fragment: int) -> None:
-        if self._staging is not None:
-            self._staging.before_read(fragment)
-
-    def _before_write(self, fragment: int) -> None:
-        if self._staging is not None:
-            self._staging.before_write(fragment)
-
-
-@torch.no_grad()
-def copy_parts(out: FlatViews, native_params: list[torch.Tensor]) -> None:
-    """Copy live tensors into a vector in one torch call, which releases the GIL."""
-    private_names.foreach_copy(out.parts, native_params)
-
-
-def _copied(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to(HOST, copy=True).contiguous()

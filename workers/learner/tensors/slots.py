@@ -6,12 +6,14 @@ A low-precision or integer tensor cannot hold a version's values exactly, so it 
 
 Synchronisation reads and writes exact values, while the model computes with the rounded live tensor. No outer update is
 therefore lost to rounding. Rounding within the inner optimizer is not compensated, as in any training in that dtype. A
-float64 tensor needs no residual. Residuals are kept on the host.
+float64 tensor needs no residual. Residuals begin on the host, and `sync.part_deltas` may move them.
+
+All arithmetic runs on the live tensor's device, in the order of its current stream.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -21,7 +23,7 @@ from torch import nn
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError
 from isles.proto.run.manifest import TensorSlice
-from isles.workers.learner.tensors.copier import Copier, Group, batches
+from isles.workers.learner.devices.pinned import fetch, store
 from isles.workers.learner.tensors.dtensors import is_dtensor, local
 from isles.workers.learner.tensors.inspection import BufferSlot
 
@@ -29,8 +31,8 @@ EXACT_DTYPES: Final = frozenset({torch.float32, torch.float64})
 """Dtypes that represent every float32 value."""
 COUNTER_MAX: Final = 1 << 53
 """Largest value written to an integer buffer: above any step count, and exact in every conversion."""
-BATCH_BYTES: Final = 16 << 20
-"""Float32 bytes written at a time. Temporary memory is a small multiple of this, however large a tensor is."""
+BATCH_VALUES: Final = 1 << 22
+"""Values converted at a time. Temporary memory is a small multiple of this, however large a tensor is."""
 TABLE_TOLERANCE: Final = 0.01
 """Above the differences between two computations of a table of sines in bfloat16."""
 
@@ -90,7 +92,7 @@ class TensorSlot:
     source: nn.Parameter | BufferSlot
     dtype: torch.dtype
     rounding_residual: torch.Tensor | None = None
-    """Float32, on the host; None = zeros."""
+    """Float32; None = zeros. If it is in pinned memory, the host may read it only after a wait for the device."""
     _fitting: torch.Tensor | None = field(default=None, init=False)
     """The last buffer that had the run's form. It stands in for a table that the model has resized."""
 
@@ -131,6 +133,11 @@ class TensorSlot:
             self.rounding_residual = torch.full(self.live.shape, -0.0, dtype=torch.float32, device=HOST)
         return self.rounding_residual
 
+    def tensors(self, *, is_writing: bool) -> tuple[torch.Tensor, ...]:
+        """Return the live values, and their rounding residual if there is one or a write needs one."""
+        residual = self.residual() if is_writing and self.is_rounded else self.rounding_residual
+        return (self.live.detach(),) if residual is None else (self.live.detach(), residual)
+
     def view_in(self, vector: torch.Tensor, start: int = 0) -> torch.Tensor:
         """Return the tensor's part of `vector`, which holds its fragment from index `start` on."""
         return vector[self.place.start - start : self.place.stop - start].view(self.place.shape)
@@ -148,68 +155,58 @@ class TensorSlot:
 
 Parts = Sequence[tuple[TensorSlot, torch.Tensor]]
 """Slots, each with a float32 tensor of its shape."""
+Operands = tuple[torch.Tensor, ...]
+"""Float32 values on any device, live values and perhaps their rounding residual, all of one shape."""
 
 
-def read_exact(parts: Parts, copier: Copier) -> None:
-    """Copy the slots' exact values into host tensors."""
-    copier.copy((out, slot.live) for slot, out in parts)
-    add_residuals(parts)
+def operands(parts: Parts, *, is_writing: bool) -> list[Operands]:
+    """Return the operands for the whole of each slot."""
+    return [(values, *slot.tensors(is_writing=is_writing)) for slot, values in parts]
 
 
-def add_residuals(parts: Iterable[tuple[TensorSlot, torch.Tensor]]) -> None:
-    """Turn host copies of the live values into exact values."""
-    for slot, out in parts:
-        if slot.rounding_residual is not None:
-            out.add_(slot.rounding_residual)
-
-
-def write_exact(parts: Parts, copier: Copier) -> None:
-    """Set the slots' exact values from tensors on any device, where they are also rounded."""
-    copier.copy((slot.live, values) for slot, values in parts if not slot.is_rounded)
-    for batch in batches((_operands(*part) for part in parts if part[0].is_rounded), BATCH_BYTES):
-        pairs = []
-        for values, live, residual in batch:
-            rounded = fit(values, live.dtype).to(values.device)
-            pairs += [(live, rounded), (residual, values - rounded)]
-        copier.copy(pairs)
-
-
-def subtract_exact(parts: Parts, copier: Copier) -> None:
-    """Subtract corrections on any device from the slots' exact values."""
-    for batch in batches((_operands(*part) for part in parts), BATCH_BYTES):
-        _subtract_batch(batch, copier)
-
-
-def subtract_rounded(
-    live: torch.Tensor, residual: torch.Tensor, correction: torch.Tensor, *, may_overwrite: bool
-) -> None:
-    """Subtract `correction` from `live + residual` in place, on one device.
-
-    With `may_overwrite`, the correction serves as scratch space, so a GPU allocates nothing.
-    """
-    exact = residual.add_(live).sub_(correction)
-    if may_overwrite and live.is_floating_point():
-        limit = torch.finfo(live.dtype).max
-        live.copy_(torch.clamp(exact, -limit, limit, out=correction))
-    else:
-        live.copy_(fit(exact, live.dtype))
-    exact.sub_(live)
-
-
-def _operands(slot: TensorSlot, values: torch.Tensor) -> Group:
-    live = slot.live.detach()
-    return (values, live, slot.residual()) if slot.is_rounded else (values, live)
-
-
-def _subtract_batch(batch: list[Group], copier: Copier) -> None:
-    devices = [group[1].device for group in batch for _ in group]
-    moved = iter(copier.moved([one for group in batch for one in group], devices))
-    changed = []
-    for group in batch:
-        correction, live, *residual = (next(moved) for _ in group)
+def read_exact(groups: Iterable[Operands]) -> None:
+    """Copy the exact values into the float32 tensors."""
+    for out, live, *residual in _bounded(groups):
+        if out.device == live.device or (not residual and live.dtype == torch.float32):
+            exact = out.copy_(live)
+        else:
+            exact = live.to(torch.float32, copy=True)
         if residual:
-            subtract_rounded(live, residual[0], correction, may_overwrite=correction is not group[0])
-            changed.append((group[2], residual[0]))
+            exact.add_(fetch(residual[0], live.device))
+        if exact is not out:
+            out.copy_(exact)
+
+
+def write_exact(groups: Iterable[Operands]) -> None:
+    """Set the exact values."""
+    for values, live, *residual in _bounded(groups):
+        if residual:
+            exact = fetch(values, live.device)
+            live.copy_(fit(exact, live.dtype))
+            store(residual[0], exact - live)
+        else:
+            live.copy_(values)
+
+
+def subtract_exact(groups: Iterable[Operands]) -> None:
+    """Subtract corrections from the exact values."""
+    for values, live, *residual in _bounded(groups):
+        correction = fetch(values, live.device)
+        if residual:
+            exact = fetch(residual[0], live.device).add_(live).sub_(correction)
+            live.copy_(fit(exact, live.dtype))
+            store(residual[0], exact.sub_(live))
         else:
             live.sub_(correction)
-    copier.copy(changed)
+
+
+def _bounded(groups: Iterable[Operands]) -> Iterator[Operands]:
+    """Cut each group's tensors, of any strides, into matching views of at most BATCH_VALUES."""
+    for group in groups:
+        if (num_values := group[0].numel()) > BATCH_VALUES:
+            num_rows = len(group[0])
+            step = BATCH_VALUES // (num_values // num_rows)
+            cuts = [slice(row, row + step) if step else row for row in range(0, num_rows, step or 1)]
+            yield from _bounded(tuple(one[rows] for one in group) for rows in cuts)
+        elif num_values:
+            yield group

@@ -24,8 +24,9 @@ from isles.workers.trainer.training.memory_estimate import MemoryEstimate, Memor
 CPU_TOKENS: Final = 1024
 """Tokens per forward pass on a CPU, where large micro-batches mainly cost memory."""
 COPY_FRACTION: Final = 1 / 4
-"""The buffer for background copies holds two fragments, which is at most this fraction of the trained weights."""
-COPY_DEVICE_FRACTION_MAX: Final = 1 / 16
+"""A round takes a few fragments on the GPU, which is about this fraction of the trained weights."""
+COPY_BYTES_MAX: Final = 640 << 20
+"""Large fragments are computed in windows of 64 MiB, of which ten exist at a time."""
 SMALL_EVALUATOR_FRACTION: Final = 0.1
 """An evaluator that takes no more of a GPU always keeps its model there."""
 REFERENCE_SIZE: Final = 4
@@ -179,12 +180,12 @@ class MemoryPlanner:
 
     @property
     def copy_bytes(self) -> int:
-        """The buffer that a single process reserves on a GPU for background copies."""
-        return self._copy_bytes_alone if self._device.kind == "cuda" and self._shape.num_ranks == 1 else 0
+        """What a round takes on a GPU, if the anchor stays on the host."""
+        return self._round_bytes if self._device.kind == "cuda" else 0
 
     @property
-    def _copy_bytes_alone(self) -> int:
-        return round(min(self._estimator.trained_bytes * COPY_FRACTION, self._device.total * COPY_DEVICE_FRACTION_MAX))
+    def _round_bytes(self) -> int:
+        return round(min(self._estimator.trained_bytes * COPY_FRACTION, COPY_BYTES_MAX))
 
     def allocator_limit(self, plan: MemoryPlan) -> int:
         """Return the bytes beyond which this worker would take the room of a neighbour; 0 if it should not be held."""
@@ -205,7 +206,7 @@ class MemoryPlanner:
         resident = estimator.validation_bytes(offload=False)
         if resident <= SMALL_EVALUATOR_FRACTION * device.total:
             return False
-        room = device.allotment(resident) * device.usable_fraction - self._copy_bytes_alone
+        room = device.allotment(resident) * device.usable_fraction - self._round_bytes
         size = max(1, min(REFERENCE_SIZE, VALIDATION_LIMIT.tokens // self._task.example_tokens_max))
         return estimator.unsharded_bytes > room or estimator.unsharded_step_bytes(size) > room
 

@@ -26,11 +26,10 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.delta import PendingDelta
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
@@ -148,7 +147,7 @@ class Harness:
     def encode(self, theta: torch.Tensor, fragment: int = 0, tokens: int = 30, number: int = 1) -> None:
         instruction = SubmitDelta(fragment, ID._replace(fragment=fragment, number=number), 3, tokens, 3, 1.5, {4: 9})
         delta = PendingDelta(torch.zeros(self.flat.num_values[fragment]))
-        self.submit(Encode(instruction, delta, theta))
+        self.submit(Taken(instruction, self.comm_thread.codec_of(fragment), delta, theta))
 
 
 @pytest.fixture

@@ -83,14 +83,6 @@ def test_delta_is_encoded_and_offered_with_its_metadata(harness: Any) -> None:
     torch.testing.assert_close(decode(payload, num_values=theta.numel()), -theta, atol=0.02, rtol=0)
 
 
-def test_delta_submitted_twice_is_encoded_once(harness: Any) -> None:
-    for theta in (1.0, 2.0):
-        harness.encode(torch.full((harness.flat.num_values[0],), theta))
-    assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID)]
-    (offer,) = harness.connection.take(Offer)
-    assert offer.contribution.blob.digest == digest_of(harness.comm_thread.payloads[ID])
-
-
 def test_zero_delta_without_tokens_is_not_offered(harness: Any) -> None:
     harness.encode(torch.zeros(harness.flat.num_values[0]), tokens=0)
     assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID, is_zero=True)]

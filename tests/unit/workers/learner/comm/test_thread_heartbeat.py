@@ -41,12 +41,11 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
-from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.queues import FetchVersion
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.delta import PendingDelta
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
 from isles.workers.learner.sync.events import PayloadEncoded, SubmitDelta, VersionArrived
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
@@ -194,7 +193,14 @@ def harness() -> Iterator[Harness]:
 
 def test_heartbeats_continue_during_encoding(harness: Harness) -> None:
     instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    harness.comm_thread.submit(Encode(instruction, PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)))
+    harness.comm_thread.submit(
+        Taken(
+            instruction,
+            harness.comm_thread.codec_of(0),
+            PendingDelta(torch.zeros(harness.count)),
+            torch.ones(harness.count),
+        )
+    )
     harness.serve(lambda: harness.work.num_submitted == 1)
     harness.await_heartbeats()
     assert harness.count_of(Offer) == 0
@@ -225,7 +231,14 @@ def test_heartbeats_continue_while_a_version_is_built_and_subtracted(harness: Ha
 
 def test_notifications_during_encoding_are_handled_afterwards_in_order(harness: Harness) -> None:
     instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    harness.comm_thread.submit(Encode(instruction, PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)))
+    harness.comm_thread.submit(
+        Taken(
+            instruction,
+            harness.comm_thread.codec_of(0),
+            PendingDelta(torch.zeros(harness.count)),
+            torch.ones(harness.count),
+        )
+    )
     harness.serve(lambda: harness.work.num_submitted == 1)
     for seq in range(1, 4):
         hint = Hint(broker_incarnation="bb" * 8, seq=seq, kind="request", version=seq, learner="eu-0")
@@ -276,7 +289,14 @@ def test_thread_exits_silently_at_interpreter_shutdown(harness: Harness, monkeyp
     monkeypatch.setattr(threading, "excepthook", died.append)
     monkeypatch.setattr(harness.work, "submit", refuse)
     instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    harness.comm_thread.submit(Encode(instruction, PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)))
+    harness.comm_thread.submit(
+        Taken(
+            instruction,
+            harness.comm_thread.codec_of(0),
+            PendingDelta(torch.zeros(harness.count)),
+            torch.ones(harness.count),
+        )
+    )
     harness.comm_thread._thread.join(WAIT_SECONDS)
     assert not harness.comm_thread._thread.is_alive()
     assert (died, harness.comm_thread.mailbox.failure) == ([], None)

@@ -1,13 +1,9 @@
-"""A forked child frees no device event. On the fake device, as under CUDA, that would end it."""
+"""A forked child frees no device event. Under CUDA that would end it, as the event here does."""
 
-import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-
-from support import fake_device
 
 PROGRAM = """
 import gc, os, sys
@@ -16,29 +12,26 @@ os.register_at_fork(after_in_child=lambda: [[] for _ in range(10_000)])  # alloc
 
 import torch
 from torch.utils.data import DataLoader
-from isles.proto.run.manifest import Manifest
+from types import SimpleNamespace
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.learner.tensors.copier import Copier
-from isles.workers.learner.tensors.flat import FlatModel
-from isles.workers.learner.tensors.inspection import describe
-from isles.workers.learner.tensors.snapshots import Snapshotter
-from support import fake_device
-from support.wait import WAIT_SECONDS
-
-fake_device.register()
-fake_device.enable_streams()
+from isles.workers.learner.devices.timeline import StreamTimeline
 
 
-def pending_snapshot():
-    model = torch.nn.Linear(3, 3).to(fake_device.DEVICE)
-    optimizer, tensors = torch.optim.SGD(model.parameters(), lr=0.5), describe(model)
-    flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1), Copier(is_async=True))
-    snapshots = Snapshotter(flat, optimizer, SystemClock())
-    snapshots.start()
-    optimizer.step()
-    snapshots.take(0, lambda values: None)
-    assert snapshots._ordered[0].wait(WAIT_SECONDS)
-    return snapshots
+class Event:
+    def __init__(self, **options):
+        self.pid = os.getpid()
+
+    def __del__(self, getpid=os.getpid, abort=os._exit):
+        if getpid() != self.pid:
+            abort(134)
+
+
+def pending_step():
+    timeline = StreamTimeline(SystemClock(), torch.device("cpu"))
+    stream = SimpleNamespace(record_event=lambda event: event)
+    timeline._api = SimpleNamespace(Event=Event, current_stream=lambda device: stream)
+    timeline.end_step()
+    return timeline
 
 
 def exit_code(action):
@@ -50,14 +43,14 @@ def exit_code(action):
 
 def drop_garbage():
     gc.collect()
-    garbage = [fake_device.Event()]
+    garbage = [Event()]
     garbage.append(garbage)
 
 
 num_frozen = gc.get_freeze_count()  # Python may start with some
-held = [fake_device.Event()]
+held = [Event()]
 print("control", exit_code(held.clear), flush=True)
-held = [pending_snapshot()]
+held = [pending_step()]
 print("loader", len(list(DataLoader(range(4), num_workers=1, multiprocessing_context="fork"))), flush=True)
 print("dropped", exit_code(held.clear), flush=True)
 print("exit", exit_code(sys.exit), flush=True)
@@ -71,12 +64,9 @@ print("disabled", exit_code(gc.collect), gc.isenabled())
 
 @pytest.mark.long
 def test_a_forked_child_frees_no_device_event():
-    environment = {**os.environ, "PYTHONPATH": str(Path(fake_device.__file__).parents[1])}
-    result = subprocess.run(
-        [sys.executable, "-P", "-c", PROGRAM], env=environment, check=False, capture_output=True, text=True
-    )
+    result = subprocess.run([sys.executable, "-P", "-c", PROGRAM], check=False, capture_output=True, text=True)
     assert result.stdout.splitlines() == [
-        f"control {fake_device.ABORTED}",
+        "control 134",
         "loader 4",
         "dropped 0",
         "exit 0",

@@ -17,11 +17,11 @@ from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import ApplyRule, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
-from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.comm.queues import Mailbox
-from isles.workers.learner.session.executor import SyncExecutor, prefetched_first
+from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.sync.costs import CostMeter
-from isles.workers.learner.sync.events import ApplyVersion, Boundary, Reset, StepReport, VersionArrived, Welcomed
+from isles.workers.learner.sync.delta_buffers import Taken
+from isles.workers.learner.sync.events import Boundary, StepReport, VersionArrived, Welcomed
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
@@ -38,8 +38,11 @@ class OnePayload:
         self.payloads = payloads
         self.shards = {}
 
+    def codec_of(self, fragment):
+        return "int8"
+
     def submit(self, instruction: Any, *, is_urgent: bool = True) -> None:
-        if isinstance(instruction, Encode):
+        if isinstance(instruction, Taken):
             self.payloads[instruction.take.id] = encode("int8", instruction.delta.contribution(instruction.theta))
 
 
@@ -128,8 +131,3 @@ def test_a_restarted_learner_matches_an_uninterrupted_one(rule: ApplyRule, tmp_p
     owed = [one.executor.deltas.snapshots()[0].contribution(one.flat.gather(0)) for one in (original, again)]
     assert torch.equal(*owed)
     assert 0 < float(owed[0].abs().max()) < 0.1, "the work since the contribution, and its quantisation error"
-
-
-def test_prefetched_versions_are_applied_first_but_never_before_a_reset():
-    first, second, third = (ApplyVersion(fragment, 1, None) for fragment in range(3))
-    assert prefetched_first([first, second, Reset(2, 0), third], {1, 2}) == [second, first, Reset(2, 0), third]

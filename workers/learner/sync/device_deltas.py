@@ -1,0 +1,283 @@
+"""A learner's pending deltas when their arithmetic runs elsewhere: on a GPU, or on several ranks.
+
+The host still builds each version and checks its digest. It passes the payloads on to the processes that hold the
+parameters, whose own anchors advance by the same additions (see `part_deltas`). Each contribution brings a checksum of
+those anchors. Buffers are small and irregular, and stay with `DeltaBuffers`.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from isles.proto.codec.frame import Buffer, Encoded
+from isles.proto.codec.parallel import run_spans
+from isles.proto.codec.torch_codec import HOST
+from isles.proto.errors import PayloadError, UnreachableError
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import SyncSettings
+from isles.workers.learner.sync.decay import Decay
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.delta_buffers import UPDATES_MAX, DeltaBuffers, Taken
+from isles.workers.learner.sync.events import SubmitDelta
+from isles.workers.learner.sync.parcels import CHECKSUM_MASK, Assembly, Share
+from isles.workers.learner.sync.part_deltas import PartDeltas, Tensors
+from isles.workers.learner.tensors.flat import FlatModel
+
+WARM_STEPS: Final = 2
+"""Steps after which a GPU's peak memory includes the optimizer's state beside the activations."""
+
+
+class Parts:
+    """The processes that hold the parameters: here, this one alone. Each method runs that of `PartDeltas` on all."""
+
+    def __init__(self, own: PartDeltas, flat: FlatModel) -> None:
+        self.own = own
+        self._flat = flat
+
+    def receive(self, fragment: int, number: int, payload: Buffer) -> None:
+        """For the codec thread."""
+        self.own.receive(fragment, number, payload)
+
+    @contextmanager
+    def shares(self, fragment: int, number: int, codec_name: str) -> Iterator[list[Share]]:
+        """Yield the shares of a contribution, once the own one is ready, and then free them. For the codec thread."""
+        parcel = self.own.submitted(number)
+        try:
+            yield [] if parcel is None else [Share(self.own.owned(fragment), parcel.memory)]
+        finally:
+            self.own.release(number)
+
+    def submit(self, fragment: int, number: int, codec_name: str, shares: Sequence[float]) -> None:
+        self.own.submit(fragment, number, codec_name, shares)
+
+    def follow(self, fragment: int, updates: Sequence[int], own: int | None, *, is_own: bool) -> None:
+        self.own.follow(fragment, updates, own, is_own)
+
+    def drop(self, fragment: int, numbers: Sequence[int]) -> None:
+        self.own.drop(fragment, numbers)
+
+    def place(self) -> None:
+        self.own.place()
+
+    def load(self, fragment: int, anchor: Tensor, residual: Tensor | None) -> None:
+        """Set the anchor and the residual from whole vectors on the host."""
+        self.own.load(
+            fragment, self._named(fragment, anchor), None if residual is None else self._named(fragment, residual)
+        )
+
+    def read_residual(self, fragment: int, out: Tensor) -> None:
+        for name, view in self._named(fragment, out).items():
+            self.own.read_residual(fragment, name, view)
+
+    def _named(self, fragment: int, vector: Tensor) -> Tensors:
+        names = self._flat.fragments[fragment].tensor_names
+        return dict(zip(names, self._flat.views(fragment, vector).parts, strict=True))
+
+
+@dataclass(slots=True)
+class _Arrival:
+    """The newest version of a fragment, and the way to it from the anchor."""
+
+    version: int
+    values: Tensor
+    updates: list[int] = field(default_factory=list)
+    """The numbers under which the parts have received the updates."""
+    own: tuple[int, Buffer] | None = None
+    """The own payload, with its number, if one of these versions contains it."""
+    is_chained: bool = True
+    """Whether `updates` lead all the way. Otherwise the host computes the correction."""
+
+
+@dataclass(frozen=True, slots=True)
+class Quantised:
+    """A contribution that the parts are quantising."""
+
+    take: SubmitDelta
+    codec: str
+    parts: Parts
+    number: int
+    anchor: Tensor
+    """The verified version that their anchors must equal."""
+    num_tensors: int
+
+    @property
+    def is_ready(self) -> bool:
+        return (parcel := self.parts.own.submitted(self.number)) is None or parcel.is_ready
+
+    def encode(self) -> tuple[Encoded, Decay]:
+        """Return the payload, and the decay that it bears out. Raises PayloadError if an anchor is wrong."""
+        with self.parts.shares(self.take.fragment, self.number, self.codec) as shares:
+            assembly = Assembly(self.codec, self.num_tensors, len(self.anchor), shares)
+            if assembly.checksum != _checksum(self.anchor):
+                raise PayloadError(
+                    f"The copy of the global parameters of fragment {self.take.fragment} that this worker computes "
+                    "with has changed by itself, and is loaded again. If this recurs, check the GPU and the memory."
+                )
+            pairs = zip(self.take.decay, assembly.has_still_part, strict=False)
+            return assembly.encode(), tuple(0.0 if is_still else amount for amount, is_still in pairs)
+
+
+def _checksum(values: Tensor) -> int:
+    bits = values.numpy().view(np.uint32)
+    return sum(run_spans(lambda first, last: int(bits[first:last].sum(dtype=np.uint32)), bits.size)) & CHECKSUM_MASK
+
+
+class DeviceDeltas(DeltaBuffers):
+    """Keeps the books on the host. A `PendingDelta` of parameters has the version that the parts hold."""
+
+    def __init__(self, flat: FlatModel, sync: SyncSettings, parts: Parts) -> None:
+        super().__init__(flat, sync)
+        self.parts = parts
+        self._num_fragments = flat.manifest.num_parameter_fragments
+        self._numbers = itertools.count()
+        self._arrivals: dict[int, _Arrival] = {}
+        self._unused: dict[int, list[int]] = {}
+        """Fragment -> the numbers of received payloads that will not be followed."""
+        self._with_residual: set[int] = set()
+        self._num_steps = self._num_submitted = 0
+        self._is_closed = False
+
+    def restore(
+        self, fragment: int, anchor: Tensor, residual: Tensor | None, *, version: int, own: ContributionId | None
+    ) -> None:
+        if fragment >= self._num_fragments:
+            super().restore(fragment, anchor, residual, version=version, own=own)
+        else:
+            self.open(fragment, anchor, version=version, own=own)
+            self._load(fragment, anchor, residual)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.parts.own.close()
+
+    # ------------------------------------------------------------------------------------------------- the codec thread
+
+    def advance(
+        self,
+        fragment: int,
+        version: int,
+        values: Tensor,
+        merged: ContributionId | None,
+        payload: bytes | None,
+        updates: Sequence[Buffer] = (),
+    ) -> None:
+        if fragment >= self._num_fragments or fragment not in self._deltas:
+            super().advance(fragment, version, values, merged, payload)
+            return
+        with self._locks[fragment]:
+            delta, waiting = self._deltas[fragment], self._arrivals.get(fragment)
+            newest = (waiting or delta).version
+            own = payload if merged == delta.open and not (waiting and waiting.own) else None
+            fits = not waiting or (waiting.is_chained and len(waiting.updates) + len(updates) <= UPDATES_MAX)
+        if version <= newest:
+            return
+        payloads = [*updates, *([] if own is None else [own])]
+        is_chained = fits and version - len(updates) == newest and not self._is_closed
+        numbers = self._pass_on(fragment, payloads) if is_chained else []  # slow, so without the lock
+        with self._locks[fragment]:
+            arrival = self._arrivals.setdefault(fragment, _Arrival(version, values))
+            arrival.version, arrival.values = version, values
+            arrival.is_chained &= bool(numbers)
+            arrival.updates += numbers[: len(updates)]
+            if own is not None and merged == delta.open:  # unless a reset has come between
+                arrival.own = numbers[-1] if numbers else -1, own
+            else:
+                self._unused.setdefault(fragment, []).extend(numbers[len(updates) :])
+
+    def _pass_on(self, fragment: int, payloads: Sequence[Buffer]) -> list[int]:
+        numbers = [next(self._numbers) for _ in payloads]
+        with suppress(UnreachableError):  # a rank is gone, which the next call of the training thread reports
+            for number, payload in zip(numbers, payloads, strict=True):
+                self.parts.receive(fragment, number, payload)
+            return numbers
+        return []
+
+    # ---------------------------------------------------------------------------------------------- the training thread
+
+    def observe_step(self) -> None:
+        self._num_steps += 1
+        super().observe_step()
+
+    def take(self, instruction: SubmitDelta, codec: str) -> Taken | Quantised:
+        if (fragment := instruction.fragment) >= self._num_fragments:
+            return super().take(instruction, codec)
+        if self._num_steps >= WARM_STEPS:
+            if not self._num_submitted % self._num_fragments:
+                self.parts.place()
+            self._num_submitted += 1
+        with self._locks[fragment]:
+            delta = self._deltas[fragment]
+            delta.open = instruction.id
+        number, num_tensors = next(self._numbers), len(self._flat.fragments[fragment].tensor_names)
+        shares = [-math.expm1(-amount) for amount in instruction.decay[:num_tensors]]
+        self.parts.submit(fragment, number, codec, shares + [0.0] * (num_tensors - len(shares)))
+        return Quantised(instruction, codec, self.parts, number, delta.anchor, num_tensors)
+
+    def follow(self, fragment: int, *, is_own: bool) -> object:
+        if fragment >= self._num_fragments:
+            return super().follow(fragment, is_own=is_own)
+        delta = self._deltas[fragment]
+        before, arrival = delta.anchor, self._take_arrival(fragment)
+        if arrival is None or arrival.is_chained:
+            updates, own = (arrival.updates, arrival.own) if arrival else ([], None)
+            self.parts.follow(fragment, updates, own and own[0], is_own=is_own)
+        else:
+            old = PendingDelta(before, self._residual(fragment))
+            payload = None if arrival.own is None else arrival.own[1]
+            self._load(fragment, arrival.values, self._residual_on(old, arrival.values, payload, is_read=True))
+            self.parts.follow(fragment, [], None, is_own=is_own)
+        has_residual = not delta.is_rebased(is_own=is_own) and delta.accounting != "published"
+        (self._with_residual.add if has_residual else self._with_residual.discard)(fragment)
+        return None if arrival is None else before
+
+    def reset(self, fragment: int) -> None:
+        if fragment < self._num_fragments:
+            self._take_arrival(fragment, is_reset=True)
+            if not self._is_closed:
+                self._load(fragment, self._deltas[fragment].anchor, None)
+        super().reset(fragment)
+
+    def snapshots(self) -> dict[int, PendingDelta[Tensor]]:
+        found = super().snapshots()
+        for fragment in self._with_residual:
+            found[fragment].residual = self._residual(fragment)
+        return found
+
+    def _newest(self, fragment: int) -> tuple[int, Tensor]:
+        arrival = self._arrivals.get(fragment)
+        return super()._newest(fragment) if arrival is None else (arrival.version, arrival.values)
+
+    def _take_arrival(self, fragment: int, *, is_reset: bool = False) -> _Arrival | None:
+        """Make the newest version the anchor in the books, and free the payloads that the parts will not follow."""
+        with self._locks[fragment]:
+            delta, arrival = self._deltas[fragment], self._arrivals.pop(fragment, None)
+            unused = self._unused.pop(fragment, [])
+            if arrival is not None:
+                delta.version, delta.anchor = arrival.version, arrival.values
+            if is_reset or (arrival and arrival.own):
+                delta.open = None
+        if arrival is not None and (is_reset or not arrival.is_chained):
+            unused += [*arrival.updates, *([arrival.own[0]] if arrival.own and arrival.own[0] >= 0 else [])]
+        if unused:
+            self.parts.drop(fragment, unused)
+        return arrival
+
+    def _load(self, fragment: int, anchor: Tensor, residual: Tensor | None) -> None:
+        self.parts.load(fragment, anchor, residual)
+        (self._with_residual.discard if residual is None else self._with_residual.add)(fragment)
+
+    def _residual(self, fragment: int) -> Tensor | None:
+        if fragment not in self._with_residual:
+            return None
+        out = torch.empty(self._flat.num_values[fragment], dtype=torch.float32, device=HOST)
+        self.parts.read_residual(fragment, out)
+        return out

@@ -1,0 +1,291 @@
+"""The arithmetic of a round for the parameters that one process holds, on their device.
+
+    submit   quantise(anchor - theta + residual)        ->  a parcel, which another thread compresses
+    follow   theta += updates + own; anchor += updates  <-  parcels, which another thread has decompressed
+
+Both only queue work on the training stream, between two steps, so each sees whole steps, whatever runs the optimizer.
+Under rebase, the parameters move without the anchor. Replicas therefore need none, and stay equal bit for bit.
+
+A GPU with ample room holds the anchor and the residuals. Otherwise they are in pinned host memory, and the work that
+needs the anchor runs on a side stream, from a snapshot of the parameters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from isles.proto.codec.dispatch import uses_kernels
+from isles.proto.codec.frame import Buffer
+from isles.proto.codec.registry import packed_codec
+from isles.proto.codec.torch_codec import HOST
+from isles.proto.codec.torch_levels import dequantise, quantise
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import SyncSettings
+from isles.workers.learner.devices import room
+from isles.workers.learner.devices.fork_safety import keep_after_fork
+from isles.workers.learner.devices.pinned import Parcel, ParcelPool, allocate_pinned, fetch, has_streams, store
+from isles.workers.learner.devices.side_stream import SideStream
+from isles.workers.learner.devices.uploads import upload
+from isles.workers.learner.sync.delta import PendingDelta, Replace, Subtract
+from isles.workers.learner.sync.parcels import Received, contribution_layout, receive
+from isles.workers.learner.sync.window_state import WindowState
+from isles.workers.learner.tensors.dtensors import Part
+from isles.workers.learner.tensors.slots import TensorSlot
+from isles.workers.learner.tensors.windows import Window, find_windows
+
+Tensors = Mapping[str, Tensor]
+"""Name -> this process's part of a tensor, float32 on the host."""
+
+PARCEL_FRAGMENTS: Final = 4
+"""Pinned memory for parcels, in float32 copies of the largest fragment. That is room for some 20 payloads."""
+SNAPSHOT_WINDOWS: Final = 4
+"""Most windows that wait for the side stream: a fragment of the usual size. A larger one holds training up."""
+
+
+def work_device(slots: Mapping[str, TensorSlot], *, is_async: bool) -> torch.device:
+    """Return the one GPU that holds all these tensors, or else the host."""
+    devices = {slot.live.device for slot in slots.values()}
+    return devices.pop() if is_async and len(devices) == 1 and all(map(has_streams, devices)) else HOST
+
+
+def _in_place[**Arguments](method: Callable[Arguments, None]) -> Callable[Arguments, None]:
+    """Leave autograd out. Also leave inference mode, whose tensors could not be changed after it."""
+    return torch.inference_mode(mode=False)(torch.no_grad()(method))
+
+
+class PartDeltas:
+    """One process's part of the pending deltas. Methods are for the training thread unless they say otherwise.
+
+    Args:
+        manifest: The run's fragments.
+        sync: The run's apply rule.
+        slots: The parameters of which this process holds values.
+        parts: Which values those are.
+        device: Where to compute.
+        has_room: Decides where a GPU's vectors are kept.
+    """
+
+    def __init__(
+        self,
+        manifest: Manifest,
+        sync: SyncSettings,
+        slots: Mapping[str, TensorSlot],
+        parts: Mapping[str, Part],
+        device: torch.device,
+        has_room: Callable[..., bool] = room.has_room,
+    ) -> None:
+        self.device = device
+        self.is_on_device = not has_streams(device)
+        """Whether the anchor is where the arithmetic is."""
+        self._fragments = manifest.fragments[: manifest.num_parameter_fragments]
+        self._has_room = has_room
+        self._rule = PendingDelta.under(sync, torch.empty(0))
+        self.needs_all_anchors = sync.apply_rule != "rebase"
+        """Whether the rule needs an anchor and a residual for replicas too."""
+        self._rounded = [slot for slot in slots.values() if slot.is_rounded]
+        self._states = [
+            [WindowState(one, slots, device) for one in find_windows(manifest.slices(fragment.fragment_id), parts)]
+            for fragment in self._fragments
+        ]
+        largest = max(fragment.num_values for fragment in self._fragments)
+        uses_kernels(largest)  # compile now: later, a data loader could fork while numba holds its locks
+        self._pool = ParcelPool(PARCEL_FRAGMENTS * 4 * max(largest, 1 << 16) if has_streams(device) else 0)
+        self._received: list[dict[int, Received]] = [{} for _ in self._fragments]
+        self._submitted: dict[int, Parcel] = {}
+        self._side: SideStream | None = None
+        """Exists while the vectors are in pinned memory."""
+        keep_after_fork(self)
+
+    # ---------------------------------------------------------------------------------------------------- other threads
+
+    def receive(self, fragment: int, number: int, payload: Buffer) -> None:
+        """Keep this process's share of a payload for `follow`. Raises PayloadError."""
+        windows = [state.window for state in self._states[fragment]]
+        num_values = self._fragments[fragment].num_values
+        self._received[fragment][number] = receive(payload, num_values, windows, self._pool.reuse)
+
+    def owned(self, fragment: int) -> list[Window]:
+        return [state.window for state in self._states[fragment] if state.window.is_owned]
+
+    def submitted(self, number: int) -> Parcel | None:
+        """Return this process's share of a contribution, if it has one. It may not be ready."""
+        return self._submitted.get(number)
+
+    def release(self, number: int) -> None:
+        """Free that share."""
+        if (parcel := self._submitted.pop(number, None)) is not None:
+            self._pool.put_back(parcel)
+
+    # ----------------------------------------------------------------------------------------------------------- rounds
+
+    @_in_place
+    def submit(self, fragment: int, number: int, codec_name: str, shares: Sequence[float]) -> None:
+        """Queue this process's share of contribution `number`. `shares` are what the decay took of each tensor."""
+        if not (states := [state for state in self._states[fragment] if state.window.is_owned]):
+            return
+        num_tensors, side = len(self._fragments[fragment].tensor_names), self._side
+        layout = contribution_layout(codec_name, num_tensors, self.owned(fragment))
+        parcel = self._pool.take(layout.size_bytes)
+        (header,), *groups = layout.views(parcel.memory)
+        with side.running() if side else nullcontext():
+            totals = torch.zeros(num_tensors + 1, dtype=torch.int32, device=self.device)
+            taken = upload(torch.tensor(shares, dtype=torch.float32, device=HOST), self.device) if any(shares) else None
+        for state, outs in zip(states, groups, strict=True):
+            with side.buffer() if side else nullcontext() as buffer:
+                theta = state.read(buffer)
+                with side.running() if side else nullcontext():
+                    for out, result in zip(outs, self._quantise(state, theta, codec_name, taken, totals), strict=True):
+                        out.copy_(result.to(out.dtype), non_blocking=parcel.is_pinned)
+        with side.running() if side else nullcontext():
+            header.copy_(totals, non_blocking=parcel.is_pinned)
+            parcel.seal(self.device)
+        self._submitted[number] = parcel
+
+    def _quantise(
+        self, state: WindowState, theta: Tensor, codec_name: str, shares: Tensor | None, totals: Tensor
+    ) -> Sequence[Tensor]:
+        """Return a window's group of `contribution_layout`, and add to its header, `totals`."""
+        assert state.anchor is not None
+        anchor = fetch(state.anchor, self.device)
+        totals[-1].add_(anchor.view(torch.int32).sum(dtype=torch.int32))
+        residual = None if state.residual is None else fetch(state.residual, self.device)
+        delta = PendingDelta(anchor, residual).contribution(theta)
+        del anchor, residual
+        if shares is not None:
+            state.count_still(theta, delta, shares, totals)
+        codec = packed_codec(codec_name)
+        return quantise(codec, delta) if codec and state.window.spans else [delta]
+
+    @_in_place
+    def follow(self, fragment: int, updates: Sequence[int], own: int | None, is_own: bool) -> None:
+        """Advance by received `updates`, which may contain `own`, and then do what `PendingDelta.follow` does."""
+        terms = [self._received[fragment].pop(number) for number in (*updates, *([] if own is None else [own]))]
+        for term in terms:
+            term.parcel = self._pool.pin(term.parcel)
+        groups = [term.layout.views(term.parcel.memory) for term in terms]
+        states = self._states[fragment]
+        side = self._side if self._rule.is_rebased(is_own=is_own) else None
+
+        def decoded(at: int, count: int) -> Iterator[Tensor]:
+            size = states[at].window.size
+            for term, group in zip(terms[:count], groups, strict=False):
+                parts = [fetch(one, self.device) for one in group[at]]
+                yield dequantise(term.codec, *parts)[:size] if term.codec and len(parts) > 1 else parts[0]
+
+        if self._side is not None and (side is None or any(one.residual is not None for one in states)):
+            self._side.join()
+        for at, state in enumerate(states):
+            anchor = None if side or state.anchor is None else fetch(state.anchor, self.device)
+            self._follow_window(state, anchor, decoded(at, len(terms)), len(updates), is_own=is_own)
+        with side.running() if side else nullcontext():
+            for at, state in enumerate(states if side and updates else ()):
+                if state.anchor is not None:
+                    anchor = fetch(state.anchor, self.device)
+                    for negated in decoded(at, len(updates)):
+                        anchor -= negated
+                    store(state.anchor, anchor)
+            for term in terms:
+                term.parcel.seal(self.device)
+                self._pool.put_back(term.parcel)
+
+    def _follow_window(
+        self, state: WindowState, anchor: Tensor | None, terms: Iterator[Tensor], num_updates: int, *, is_own: bool
+    ) -> None:
+        """Follow with the negated `terms`, of which the first are updates. Advance the `anchor` if it is given."""
+        residual = None if state.residual is None else fetch(state.residual, self.device)
+        for at, negated in enumerate(terms):
+            if anchor is not None and at < num_updates:
+                anchor -= negated
+            residual = negated if residual is None else negated.add_(residual)
+        delta = replace(self._rule, anchor=self._rule.anchor if anchor is None else anchor, residual=residual)
+        match delta.follow(state.read, is_own=is_own):
+            case Subtract(correction):
+                state.subtract(correction)
+            case Replace(values):
+                state.write(values)
+        if anchor is not None and state.anchor is not None:
+            store(state.anchor, anchor)
+        state.residual = None if delta.residual is None else self._keep(delta.residual, state.residual)
+
+    def drop(self, fragment: int, numbers: Sequence[int]) -> None:
+        """Free received payloads that will not be followed."""
+        for number in numbers:
+            self._pool.put_back(self._received[fragment].pop(number).parcel)
+
+    # ---------------------------------------------------------------------------------------------------------- vectors
+
+    @_in_place
+    def load(self, fragment: int, anchor: Tensors, residual: Tensors | None) -> None:
+        """Replace a fragment's anchor and residual. A process that needs no anchor may be given none."""
+        self._join()
+        for state in self._states[fragment]:
+            if state.window.is_owned or self.needs_all_anchors:
+                state.anchor = self._keep(_joined(state.window, anchor), state.anchor)
+            state.residual = None if residual is None else self._keep(_joined(state.window, residual), state.residual)
+
+    @_in_place
+    def read_residual(self, fragment: int, name: str, out: Tensor) -> None:
+        """Copy the residual of this process's part of a tensor."""
+        self._join()
+        for state in self._states[fragment]:
+            assert state.residual is not None
+            for piece, view in zip(state.window.pieces, state.window.views(state.residual), strict=True):
+                if piece.place.name == name:
+                    piece.in_held(out).copy_(fetch(view, self.device))
+
+    @_in_place
+    def place(self) -> None:
+        """Move the vectors to the GPU while it has ample room, and otherwise to pinned memory."""
+        if not has_streams(self.device):
+            return
+        states = [state for states in self._states for state in states]
+        num_anchored = sum(state.window.size for state in states if state.anchor is not None)
+        num_rounded = sum(slot.live.numel() for slot in self._rounded)
+        size_bytes = 4 * ((1 + self.needs_all_anchors) * num_anchored + num_rounded)
+        is_on_device = self._has_room(self.device, size_bytes, is_held=self.is_on_device)
+        if is_on_device == self.is_on_device and (is_on_device or self._side is not None):
+            return
+        self._join()
+        self.is_on_device, self._side = is_on_device, None if is_on_device else self._make_side_stream()
+        for state in states:
+            state.anchor, state.residual = (
+                one if one is None else self._keep(one) for one in (state.anchor, state.residual)
+            )
+        for slot in self._rounded:
+            slot.rounding_residual = self._keep(slot.residual())
+
+    def close(self) -> None:
+        """Free the anchors and residuals. Idempotent."""
+        self._side = None
+        for state in (state for states in self._states for state in states):
+            state.anchor = state.residual = None
+
+    def _make_side_stream(self) -> SideStream:
+        owned = [self.owned(fragment.fragment_id) for fragment in self._fragments]
+        size = max((window.size for windows in owned for window in windows), default=0)
+        return SideStream(self.device, size, min(SNAPSHOT_WINDOWS, max(map(len, owned))))
+
+    def _join(self) -> None:
+        if self._side is not None:
+            self._side.join()
+
+    def _keep(self, values: Tensor, old: Tensor | None = None) -> Tensor:
+        """Return a copy where the vectors are kept, in the memory of `old` if there is one."""
+        if old is not None:
+            values = fetch(values, self.device)  # the write must follow the queued copies of `old`
+        elif self._side is not None:
+            old = allocate_pinned(values.numel(), torch.float32).view(values.shape)
+        else:
+            old = torch.empty(values.shape, dtype=torch.float32, device=self.device if self.is_on_device else HOST)
+        store(old, values)
+        return old
+
+
+def _joined(window: Window, tensors: Tensors) -> Tensor:
+    return torch.cat([piece.in_held(tensors[piece.place.name]).reshape(-1) for piece in window.pieces])
