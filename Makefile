@@ -11,7 +11,7 @@
 #   UP_FLAGS       its further flags
 #   TEST_FLAGS     further flags of pytest for test, long, gpu, check and soak
 #   ONLY           a part of the name of the programs that `make bench` runs
-#   BENCH_FLAGS    their flags
+#   BENCH_FLAGS    their flags, and those of `make bench-gpu`
 
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-print-directory
@@ -27,7 +27,7 @@ SOAK_RECORD := .pytest_cache/soak.txt
 CPU_REPORT := build/cpu-report.txt
 CANDIDATES := python3 python3.15
 PACKAGES := brokers ops outer proto workers
-BENCHMARKS = $(sort $(filter-out %/__init__.py,$(wildcard benchmarks/*.py benchmarks/*/run.py)))
+BENCHMARKS = $(sort $(filter-out %/__init__.py benchmarks/gpu/%,$(wildcard benchmarks/*.py benchmarks/*/run.py)))
 
 SOURCE_RECORD := $(VENV)/.torch-source
 LAST_SOURCE := $(shell cat $(SOURCE_RECORD) 2>/dev/null)
@@ -47,7 +47,7 @@ PARALLEL := --dist loadfile --no-loadscope-reorder
 # tests/gpu needs a pytest of its own. TEST_FLAGS may select nothing in one of the two, which then exits with 5.
 NONE_SELECTED = $(if $(TEST_FLAGS),[ $$? = 5 ],false)
 
-.PHONY: help install install-test setup demo test long long-cpu long-gpu test-costs gpu lint check types docs site soak bench clean switch-torch
+.PHONY: help install install-test setup demo test long long-cpu long-gpu test-costs gpu lint check types docs site soak bench bench-gpu clean switch-torch
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -120,6 +120,9 @@ bench: $(VENV)/.installed-train ## run the programs in benchmarks/ (ONLY=..., BE
 	@set -- $(foreach program,$(BENCHMARKS),$(if $(findstring $(ONLY),$(program)),$(program))); \
 	if [ $$# = 0 ]; then echo "no program in benchmarks/ has '$(ONLY)' in its name" >&2; exit 2; fi; \
 	for program; do echo "== $$program"; $(BIN)/python -P "$$program" $(BENCH_FLAGS) || exit; done
+
+bench-gpu: $(VENV)/.installed-train ## measure isles on this machine's GPU (BENCH_FLAGS=...)
+	@$(BIN)/python -P benchmarks/gpu/run.py $(BENCH_FLAGS)
 
 clean: ## remove .venv and everything that tools leave behind; runs/ stays
 	rm -rf $(VENV) .cache .tools .soak-tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist site *.egg-info
