@@ -80,6 +80,7 @@ def train_fleet(job: Job, row: dict[str, Any], deadline: float) -> None:
     results = job.wait_for("result", deadline)
     step_seconds = statistics.mean(seconds for one in results.values() for seconds in timed(one["step_seconds"]))
     row |= figures(list(results.values())) | round_figures(job, step_seconds) | {"step_ms": 1000 * step_seconds}
+    row["steps_since_start"] = {name: len(one["step_seconds"]) for name, one in results.items()}
     check_agreement(job, results)
     if not math.isfinite(row["loss"]):
         raise JobError(f"the loss is {row['loss']}")

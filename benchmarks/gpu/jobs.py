@@ -17,9 +17,8 @@ from typing import Any, Final, Self
 from benchmarks.gpu.exchange import POLL_SECONDS, collect, post
 from benchmarks.gpu.sizes import Shape, Sizes
 from isles.ops.processes.child_process import ScriptProcess, isles_command
-from isles.proto.observability.printed_errors import read_last_lines
 
-TAIL_LINES: Final = 25
+TAIL_LINES: Final = 30
 HISTORY_SECONDS: Final = 60.0
 STALL_SECONDS: Final = 86_400
 """A worker may wait long for its turn. The part's time limit ends a run that hangs."""
@@ -105,8 +104,7 @@ class Job:
         while True:
             code, died = self._process.poll(), self._died()
             if len(died) > self._deaths:
-                reason = f"{died[-1]['child']} died with code {died[-1]['code']}"
-                raise self._failure(reason, "\n".join(died[-1].get(key) or "" for key in ("text", "traceback")))
+                raise self._failure(died[-1].get("text") or f"{died[-1]['child']} died with code {died[-1]['code']}")
             if is_done():
                 return
             if code is not None:
@@ -120,10 +118,10 @@ class Job:
         lines = log.read_text(encoding="utf-8").split("\n")[:-1] if log.exists() else []
         return [json.loads(line) for line in lines if '"child.died"' in line]
 
-    def _failure(self, reason: str, details: str = "") -> JobError:
+    def _failure(self, reason: str) -> JobError:
         self.stop()
-        lines = [reason, *details.strip().splitlines()[-TAIL_LINES:]]
+        lines = [reason]
         for path in (self.output, *sorted(self.run.glob("logs/*.err"))):
-            if tail := read_last_lines(path)[-TAIL_LINES:]:
+            if tail := path.read_text(errors="replace").splitlines()[-TAIL_LINES:]:
                 lines += [f"--- {path.name}", *tail]
         return JobError("\n".join(lines))

@@ -67,7 +67,7 @@ class Training:
             torch.cuda.reset_peak_memory_stats()  # the compiler's trials could hide what isles adds
 
     def read(self, name: str) -> torch.Tensor:
-        tokens = np.fromfile(Path(self.plan.corpus, f"{name}.bin"), np.uint16)
+        tokens = np.frombuffer(Path(self.plan.corpus, f"{name}.bin").read_bytes(), np.uint16)
         return torch.from_numpy(tokens.astype(np.int32)).to(self.device)
 
     def train(self, tokens: torch.Tensor, steps: Iterable[int], num_steps: int) -> list[float]:
@@ -108,10 +108,11 @@ class Training:
         return torch.cuda.max_memory_allocated() if self.device.type == "cuda" else 0
 
 
-def killed_once(steps: Iterable[int], plan: Plan) -> Iterator[int]:
+def killed_once(steps: Iterable[int], plan: Plan, learner: Learner) -> Iterator[int]:
+    """Yield the steps, and die once, but not before every fragment has had a round."""
     mark = Path(plan.folder, "killed")
     for step in steps:
-        if step >= KILL_AT * plan.steps and not mark.exists():
+        if step >= KILL_AT * plan.steps and all(learner.versions.values()) and not mark.exists():
             mark.touch()
             os.kill(os.getpid(), signal.SIGKILL)
         yield step
@@ -134,9 +135,9 @@ def main() -> None:
     if name != ALONE:
         learner = Learner(training.model, training.optimizer, **({"broker": brokers[name]} if brokers else {}))
         steps = learner.steps(plan.steps)
+        steps = killed_once(steps, plan, learner) if name == plan.victim else steps
     result["join_seconds"] = time.perf_counter() - begun
     meet(folder, "joined", plan.workers)
-    steps = killed_once(steps, plan) if name == plan.victim else steps
     result["step_seconds"] = training.train(tokens, steps, plan.steps)
 
     result["gpu_bytes"] = training.peak_gpu_bytes()

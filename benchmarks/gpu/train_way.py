@@ -69,7 +69,8 @@ class Training:
         model = nn.Sequential(*hidden, nn.Linear(WIDTH, FEATURES)).to(self.device, self.dtype)
         if self.way in ("ddp", "fsdp"):
             backend = "nccl" if self.device == "cuda" else "gloo"
-            distributed.init_process_group(backend, store=distributed.HashStore(), rank=0, world_size=1)
+            store = distributed.HashStore()  # type: ignore[attr-defined]
+            distributed.init_process_group(backend, store=store, rank=0, world_size=1)
         if self.way == "fsdp":
             fully_shard(model)
         return nn.parallel.DistributedDataParallel(model) if self.way == "ddp" else model
@@ -101,10 +102,11 @@ class Training:
     def step(self, rate: float, batch: torch.Tensor) -> None:
         group = self.optimizer.param_groups[0]
         group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate
-        self.x.copy_(batch, non_blocking=True)
         if self.graph is None:
+            self.x = batch.to(self.device, non_blocking=True)
             self._compute()
         else:
+            self.x.copy_(batch)
             self.graph.replay()
 
     @torch.no_grad()
@@ -122,7 +124,13 @@ def by_steps(learner: Learner | None, num_steps: int, device: str) -> Iterator[t
 def by_epochs(learner: Learner | None, num_steps: int, device: str) -> Iterator[tuple[int, torch.Tensor]]:
     rows = TensorDataset(torch.randn(num_steps // EPOCHS * BATCH_SIZE, FEATURES))
     loader: Iterable[Any] = DataLoader(
-        rows, BATCH_SIZE, shuffle=True, num_workers=2, pin_memory=device == "cuda", multiprocessing_context="fork"
+        rows,
+        BATCH_SIZE,
+        shuffle=True,
+        drop_last=True,
+        num_workers=2,
+        pin_memory=device == "cuda",
+        multiprocessing_context="fork",
     )
     if learner is None:
         return enumerate(batch for _ in range(EPOCHS) for (batch,) in loader)
