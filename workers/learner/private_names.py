@@ -44,6 +44,7 @@ GLOBALS: Final = {
     "patch_dynamo_config": "torch._dynamo.config:patch",
     "register_load_hook": "torch.nn:Module._register_load_state_dict_pre_hook",
     "repeat_loader_pass": "torch.utils.data.dataloader:_BaseDataLoaderIter._reset",
+    "replay_graph": "torch.cuda:CUDAGraph.replay",
     "set_allocator_settings": "torch._C:_accelerator_setAllocatorSettings",
     "set_dynamo_lru_cache": "torch._C:_dynamo.eval_frame._set_lru_cache",
     "set_tensor_data": "torch._C:TensorBase.data.__set__",

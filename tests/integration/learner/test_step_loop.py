@@ -200,6 +200,29 @@ def test_a_budget_that_contradicts_the_script_starts_no_run(loop_cluster):
     assert not loop_cluster.status().run
 
 
+@pytest.mark.parametrize("num_eager_steps", [0, 3])
+def test_updates_that_no_hook_sees_count_as_steps_and_end_on_the_final_weights(loop_cluster, num_eager_steps):
+    script = Script(loop_cluster)
+    for step in script.learner.steps(80):
+        before = script.state()
+        script.backward()
+        if step < num_eager_steps:
+            script.update()
+            continue
+        for one in script.model.parameters():
+            one.data.sub_(one.grad, alpha=0.01)
+        script.optimizer.zero_grad()
+    assert are_equal(script.state(), before)
+    assert torch.equal(before["0.weight"], loop_cluster.parameters(script.learner.record).tensors()["0.weight"])
+
+
+def test_a_loop_that_steps_another_optimizer_is_refused(loop_cluster):
+    script = Script(loop_cluster)
+    script.optimizer = torch.optim.SGD(script.model.parameters(), 0.01)
+    with pytest.raises(ScriptError, match="does not step the optimizer"):
+        [script.train() for _ in script.learner.steps(80)]
+
+
 def test_misuse_is_refused(loop_cluster):
     script = Script(loop_cluster)
     with pytest.raises(UsageError, match="share"):

@@ -11,12 +11,16 @@ from torch.optim import Optimizer
 
 from isles.workers.learner.checks.module_hook import uncopied
 from isles.workers.learner.optimizers.copies import nested_optimizers, with_step_hooks
+from isles.workers.learner.optimizers.replays import is_capturing, on_replay
 from isles.workers.learner.tensors.dtensors import local
 
 
 @contextmanager
-def unchanged(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[None]:
-    """Undo what each forward pass does to the buffers, and each optimizer step to the parameters, for a block."""
+def unchanged(model: nn.Module, optimizers: Sequence[Optimizer], *, are_steps_hidden: bool = False) -> Iterator[None]:
+    """Undo what each forward pass does to the buffers, and each optimizer step to the parameters, for a block.
+
+    Steps that no hook sees are undone only at its end.
+    """
     buffers = [
         (module, name, one, _copy(one))
         for module in model.modules()
@@ -25,7 +29,7 @@ def unchanged(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[Non
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def restore_buffers(*_: object) -> None:
-        for module, name, buffer, values in buffers:
+        for module, name, buffer, values in () if is_capturing() else buffers:
             if getattr(module, name).shape == buffer.shape:  # otherwise it is a cache that has grown
                 setattr(module, name, buffer)
                 local(buffer.data).copy_(values)  # through `data`, since the backward pass may check its version
@@ -33,28 +37,33 @@ def unchanged(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[Non
     with ExitStack() as hooks:
         hooks.callback(restore_buffers)
         hooks.enter_context(uncopied(nn.Module.register_forward_hook(model, restore_buffers)))
-        hooks.enter_context(undone_steps(optimizers, restore_buffers))
+        hooks.enter_context(undone_steps(optimizers, restore_buffers, are_steps_hidden=are_steps_hidden))
         yield
 
 
 @contextmanager
-def undone_steps(optimizers: Sequence[Optimizer], after: Callable[[], None] = lambda: None) -> Iterator[None]:
+def undone_steps(
+    optimizers: Sequence[Optimizer], after: Callable[[], None] = lambda: None, *, are_steps_hidden: bool = False
+) -> Iterator[None]:
     """Put the parameters back after each optimizer step of a block, and then call `after`.
 
-    They are copied once, because an optimizer such as SAM moves them before the step that has hooks.
+    They are copied once, because an optimizer such as SAM moves them before the step that has hooks. A capture
+    moves nothing, and its graph must not hold the copies.
     """
     trained = {id(one): one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
     parameters = [(one, _copy(one)) for one in trained.values()]
 
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def restore(*_: object) -> None:
-        for parameter, values in parameters:
+        for parameter, values in () if is_capturing() else parameters:
             local(parameter.data).copy_(values)
         after()
 
-    with ExitStack() as hooks:
-        for optimizer in filter(None, {with_step_hooks(one) for one, _ in nested_optimizers(optimizers)}):
+    nested = [one for one, _ in nested_optimizers(optimizers)]
+    with on_replay(nested, restore) as hooks:
+        for optimizer in filter(None, set(map(with_step_hooks, nested))):
             hooks.callback(optimizer.register_step_post_hook(restore).remove)
-        if None in map(with_step_hooks, optimizers):
+        if are_steps_hidden or None in map(with_step_hooks, optimizers):
             hooks.callback(restore)
         yield
 

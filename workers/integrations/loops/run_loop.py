@@ -151,6 +151,7 @@ class RunLoop(ABC):
         """Set the rates of the next pass. Without schedulers to drive, it needs no `place`."""
         learner = self.learner
         self.end_turn()
+        self.passes.begin()
         if place is not None:
             for scheduler in self._schedulers:
                 scheduler.move_to(place)
@@ -264,7 +265,8 @@ class RunLoop(ABC):
     def last_pass(self) -> AbstractContextManager[None]:
         """Keep the final weights in the model for a block."""
         self.is_in_last_pass = True
-        return unchanged(self.learner._options.model, self.learner._options.optimizers)
+        options = self.learner._options
+        return unchanged(options.model, options.optimizers, are_steps_hidden=self.passes.are_steps_hidden)
 
     def keep_final_weights(self) -> None:
         """Undo optimizer steps until the loop ends, such as one for an epoch's leftover gradients."""

@@ -20,6 +20,7 @@ from isles.proto.errors import ScriptError
 from isles.workers.learner import private_names
 from isles.workers.learner.checks.check import Check
 from isles.workers.learner.checks.module_hook import uncopied
+from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.tensors.samples import sample
@@ -134,7 +135,7 @@ class LoadWatch(Check):
 
     def _on_step(self, *_: Any) -> None:
         """Decide before the optimizer moves the parameters, which blurs the comparison."""
-        if torch.compiler.is_compiling():
+        if torch.compiler.is_compiling() or (self._loaded and is_capturing()):
             return
         if self._loaded and not self._trained_on:
             self._trained_on = self._in_effect()

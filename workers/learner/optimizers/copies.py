@@ -14,15 +14,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.codec.torch_codec import HOST
+from isles.workers.learner.optimizers.replays import is_capturing, on_replay
 from isles.workers.learner.tensors.dtensors import local
 
 CONCORDANCE_MIN: Final = 0.9
@@ -54,17 +55,23 @@ class OptimizerParamCopies:
         self._optimizer = optimizer
         self._is_plain = type(optimizer).__module__.startswith(PLAIN)
         self._hook: RemovableHandle | None = None
-        self._has_inspected = False
+        self._replays = ExitStack()
+        self._has_inspected = self._is_replayed = False
         self.is_copy_by_key: dict[str, bool] = {}
         """Optimizer state key -> whether it holds parameter copies."""
 
     def start(self) -> None:
         """Install a hook that inspects the state after the optimizer's first step."""
+        self._replays.enter_context(on_replay((one for one, _ in _nested(self._optimizer)), self._after_replay))
         if not self._is_plain and (hookable := with_step_hooks(self._optimizer)):
             self._hook = hookable.register_step_post_hook(self._after_step)
 
     def close(self) -> None:
-        """Remove the hook. Idempotent."""
+        """Remove the hooks. Idempotent."""
+        self._replays.close()
+        self._remove_step_hook()
+
+    def _remove_step_hook(self) -> None:
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
@@ -80,18 +87,17 @@ class OptimizerParamCopies:
     def _following(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
         self.inspect()
         if self._has_inspected:
-            self.close()  # not from within the hook, while torch iterates over the hooks
+            self._remove_step_hook()  # not from within the hook, while torch iterates over the hooks
         followed = [(one, one.detach().clone(), copies) for one, copies in self._find(parameters).items()]
         yield
         with torch.no_grad():
             for parameter, before, copies in followed:
                 change = torch.sub(parameter, before, out=before)
-                is_finite = bool(torch.isfinite(change).all())
+                is_finite = torch.isfinite(change).all()
                 for copy in copies:
-                    if is_finite:
-                        copy.add_(change.reshape(copy.shape).to(copy.device))
-                    else:
-                        copy.copy_(parameter.reshape(copy.shape))
+                    copy.add_(change.reshape(copy.shape).to(copy.device))
+                    if not (copy.is_cpu and is_finite):  # a GPU chooses by itself, so that the host need not wait
+                        torch.where(is_finite.to(copy.device), copy, parameter.reshape(copy.shape).to(copy), out=copy)
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
@@ -106,14 +112,31 @@ class OptimizerParamCopies:
                     value.copy_(parameter.reshape(value.shape))
 
     def forget(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Clear the optimizer state of these parameters. A wrapper's state is kept, since it cannot be rebuilt."""
-        states = [one.state for one, is_wrapper in _nested(self._optimizer) if not is_wrapper]
+        """Clear the optimizer state of these parameters. A wrapper's state is kept, since it cannot be rebuilt.
+
+        A CUDA graph would go on writing to freed tensors, so the state that one may hold is set to zero instead.
+        """
+        owners = [(one, _is_capturable(one)) for one, is_wrapper in _nested(self._optimizer) if not is_wrapper]
         for parameter in parameters:
-            for state in states:
-                state.pop(parameter, None)
+            for owner, is_capturable in owners:
+                if parameter.is_cuda and (is_capturable or self._is_replayed):
+                    self._zero(parameter, owner.state.get(parameter, {}))
+                else:
+                    owner.state.pop(parameter, None)
+
+    @torch.no_grad()
+    def _zero(self, parameter: Tensor, state: Mapping[str, Any]) -> None:
+        """Leave the copies, which follow the parameter, and its own values, which the state may refer to."""
+        for key, value in state.items():
+            is_kept = not isinstance(value, Tensor) or self.is_copy_by_key.get(key)
+            if not is_kept and local(value).data_ptr() != local(parameter).data_ptr():
+                value.zero_()
+
+    def _after_replay(self) -> None:
+        self._is_replayed = True
 
     def _after_step(self, *_: Any) -> None:
-        if self._has_inspected or torch.compiler.is_compiling():
+        if self._has_inspected or torch.compiler.is_compiling() or is_capturing():
             return
         self._has_inspected = True
         self.inspect()
@@ -156,6 +179,11 @@ class OptimizerParamCopies:
                         yield from ((local(parameter), f"{key}[{at}]", local(part)) for at, part in enumerate(one))
                     elif isinstance(key, str):
                         yield local(parameter), key, local(one)
+
+
+def _is_capturable(optimizer: Optimizer) -> bool:
+    """Return whether a graph that has not been replayed yet may hold the state. SGD needs no flag for that."""
+    return type(optimizer) is SGD or any(group.get("capturable") for group in optimizer.param_groups)
 
 
 def _parameters_of(groups: Iterable[Mapping[str, Any]]) -> list[nn.Parameter]:

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.optimizers.step_hooks import StepHooks
 
 NEGLIGIBLE: Final = 1e-6
@@ -56,7 +56,7 @@ class DecayThinner:
 
     def _rest(self, optimizer: Optimizer) -> bool:
         for at, group in enumerate(optimizer.param_groups if self._resting else ()):
-            if at in self._resting and not _is_capturing(group):
+            if at in self._resting and not is_capturing():  # a graph would keep this step's decay for ever
                 own = group["weight_decay"]
                 group["weight_decay"] = negligible = NEGLIGIBLE * own
                 self._changed.append((group, own, negligible))
@@ -67,8 +67,3 @@ class DecayThinner:
             group, own, negligible = self._changed.pop()
             if isinstance(own, Tensor) or group["weight_decay"] == negligible:  # otherwise a schedule has set it since
                 group["weight_decay"] = own
-
-
-def _is_capturing(group: Group) -> bool:
-    """Return whether a CUDA graph would keep this step's decay for ever."""
-    return not torch.compiler.is_compiling() and group["params"][0].is_cuda and torch.cuda.is_current_stream_capturing()

@@ -2,7 +2,7 @@
 
 Where each step takes a known share of every value, that share is counted and reported, and the outer keeps it out of
 its step. A report that is too large for some values makes those grow without end. Any other decay is therefore thinned
-instead: see `decay_thinning`.
+instead: see `decay_thinning`. The steps of a CUDA graph can be counted, but not thinned.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from numbers import Real
 from typing import Any, Final
 
 import torch
@@ -21,6 +22,8 @@ from isles.proto.run.manifest import Manifest
 from isles.workers.learner import private_names
 from isles.workers.learner.optimizers.copies import nested_optimizers
 from isles.workers.learner.optimizers.decay_thinning import DecayThinner, Group
+from isles.workers.learner.optimizers.replays import is_capturing, on_replay
+from isles.workers.learner.optimizers.step_scaling import DECLARED_KEYS
 from isles.workers.learner.sync.decay import StepDecay, tensor_slot
 from isles.workers.learner.telemetry import HostCopy
 
@@ -40,6 +43,8 @@ CHECK_STEPS: Final = 64
 """Steps between two looks for an optimizer whose steps pass the hooks by."""
 HARMFUL_DECAY: Final = 0.1
 """Sum of rate x decay over one worker's steps, above which a multiplied decay costs loss: see `benchmarks/quality`."""
+
+PLAIN_MEAN: Final = 'begin a new run with sync=SyncSettings(merge_rule="mean", outer_learning_rate=1, outer_momentum=0)'
 
 Step = tuple[Any, list[tuple[Group, Any, Any, list[Tensor]]]]
 """The flag with which a GradScaler makes a fused kernel skip a step, and each group with its rate, its decay and its
@@ -71,11 +76,17 @@ class _Watched:
         self.is_reported = False
         self.has_stepped = False
         """Since the last look for unseen steps."""
+        self.is_replayed = self.is_judged = False
+        """Whether a CUDA graph has taken a step, and whether `DecayWatch` has accepted that without a report."""
+        self._captured = self._settings()
+        """What a graph computes with. It reads a tensor in each replay, but keeps a number as it was."""
+        self._first_rate = max((_as_float(rate) for _, rate, _ in self._captured), default=0.0)
         self._slots = slots
         inner = [one for one, _ in nested_optimizers([optimizer])[1:]]
         self._others = {id(one) for held in inner for group in held.param_groups for one in group["params"]}
         """The tensors of the optimizers that this one wraps."""
         self._is_in_step = False
+        self._replays = on_replay([optimizer], self._after_replay)
         self._hooks = []
         if hasattr(optimizer, "_optimizer_step_post_hooks"):
             self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
@@ -107,7 +118,20 @@ class _Watched:
             default=0.0,
         )
 
+    def peak_share(self) -> float:
+        """Return the highest share that a step is known to take, even during a warm-up. It may wait for a GPU."""
+        return max(
+            (
+                (decay_factor(self.optimizer, group) or 1) * float(decay) * _as_float(peak)
+                for group, rate, decay in self._captured
+                if self.is_lengthened(group)
+                for peak in (rate, self._first_rate, *map(group.get, DECLARED_KEYS))
+            ),
+            default=0.0,
+        )
+
     def close(self) -> None:
+        self._replays.close()
         if self.thinner is not None:
             self.thinner.close()
         for hook in self._hooks:
@@ -121,6 +145,9 @@ class _Watched:
         if not self._is_in_step:  # a subclass's step may run the hooks again
             return
         self._is_in_step = False
+        if is_capturing():
+            self._captured = self._settings()
+            return
         groups = [
             (group, group["lr"], group["weight_decay"], [one for one in group["params"] if one.grad is not None])
             for group in (optimizer.param_groups if self.is_reported else ())
@@ -128,6 +155,18 @@ class _Watched:
         ]
         step = [(getattr(optimizer, "found_inf", 0) if groups else 0, groups)]
         self.steps = step if torch.compiler.is_compiling() else self.steps + step
+
+    def _after_replay(self) -> None:
+        """Note the step. A graph's gradients may be hidden, but a report counts only for a tensor that has moved."""
+        self.is_replayed = True
+        groups = [
+            (group, rate, decay, [one for one in group["params"] if one.requires_grad])
+            for group, rate, decay in (self._captured if self.is_reported else ())
+        ]
+        self.steps.append((0, groups))
+
+    def _settings(self) -> list[tuple[Group, Any, Any]]:
+        return [(one, one.get("lr"), one["weight_decay"]) for one in self.optimizer.param_groups if _has_decay(one)]
 
 
 class DecayWatch:
@@ -174,6 +213,7 @@ class DecayWatch:
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
+        self._late = None  # or the garbage collector might free its events on another thread
         while self._watched:
             self._watched.pop().close()
         if self._thins:
@@ -181,13 +221,20 @@ class DecayWatch:
             private_names.dynamo_config.cache_size_limit //= 2
 
     def follow(
-        self, lengthening: float, progress: Callable[[], float], *, has_copies: bool = False, may_refuse: bool = True
+        self,
+        lengthening: float,
+        progress: Callable[[], float],
+        run_steps: Callable[[], float] = lambda: math.inf,
+        *,
+        has_copies: bool = False,
+        may_refuse: bool = True,
     ) -> None:
         """Adopt the state of the run after a step. All ranks must get the same.
 
         Args:
             lengthening: The result of `decay_lengthening` for the newest version.
             progress: Returns the finished share of the run.
+            run_steps: Returns the steps that one worker would need for the whole run, or 0 while that is unknown.
             has_copies: Whether an optimizer keeps copies of the parameters. It may return to them, as Lookahead does.
             may_refuse: False for a run of an earlier release.
 
@@ -195,8 +242,10 @@ class DecayWatch:
             ScriptError: If a decay can be neither reported nor thinned, and would be harmful.
         """
         self._lengthening = lengthening
-        for one in self._watched if has_copies else ():
-            one.is_reported = False
+        for one in self._watched:
+            one.is_reported &= not has_copies
+            if one.is_replayed and may_refuse and not (one.is_reported or one.is_judged) and (total := run_steps()):
+                _check_replayed(one, total)
         self._num_steps += 1
         if may_refuse and not self._num_steps % CHECK_STEPS:
             self._check_unseen(progress())
@@ -261,16 +310,32 @@ class DecayWatch:
         if (total := self._unseen + share * num_left / 2) > HARMFUL_DECAY:
             name = type(self._watched[shares.index(share)].optimizer).__name__
             raise ScriptError(
-                f"The steps of {name} run no optimizer hooks, as in a CUDA graph, so the outer would multiply its "
-                f"weight decay by about {self._lengthening:.1f}. Learning rate x weight decay x steps comes to about "
-                f"{total:.2g} in this run, and above {HARMFUL_DECAY} that raises the loss. Call the step of a "
-                'torch.optim.Optimizer outside the graph, or begin a new run with sync=SyncSettings(merge_rule="mean", '
-                "outer_learning_rate=1, outer_momentum=0)."
+                f"The steps of {name} run no optimizer hooks, so the outer would multiply its weight decay by about "
+                f"{self._lengthening:.1f}. Learning rate x weight decay x steps comes to about {total:.2g} in this "
+                f"run, and above {HARMFUL_DECAY} that raises the loss. Call the step of a torch.optim.Optimizer, look "
+                f"up a CUDA graph's replay method after the Learner has started, or {PLAIN_MEAN}."
             )
+
+
+def _check_replayed(watched: _Watched, run_steps: float) -> None:
+    """Refuse a graph whose decay would harm a run of two workers with a falling rate, whoever has joined so far."""
+    if (share := watched.peak_share()) and share * run_steps / 4 > HARMFUL_DECAY:
+        raise ScriptError(
+            f"A CUDA graph takes the steps of {type(watched.optimizer).__name__}. With 16-bit weights or an unknown "
+            "update rule, the outer would then multiply the weight decay, and learning rate x weight decay = "
+            f"{share:.2g} would raise the loss of this run. Call optimizer.step() outside the graph, use torch's AdamW "
+            f"on float32 weights, pass weight_decay=0, or {PLAIN_MEAN}."
+        )
+    watched.is_judged = True
 
 
 def _has_decay(group: Group) -> bool:
     return isinstance(decay := group.get("weight_decay"), Tensor) or (isinstance(decay, int | float) and decay > 0)
+
+
+def _as_float(rate: object) -> float:
+    """Return 0 for an optimizer that chooses its rate itself."""
+    return float(rate) if isinstance(rate, Real | Tensor) else 0.0
 
 
 def _is_far(number: object) -> bool:

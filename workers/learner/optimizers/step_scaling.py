@@ -4,7 +4,8 @@ The outer averages the deltas, so M learners at one rate move little further tha
 times the rate they move as far as one learner with all of it, but only while that rate is still stable. The size of an
 update of Adam is set by its rate and not by the gradient, so a safe rate follows from the size of the matrices.
 
-Local tensors are not averaged, so they keep their rate.
+Local tensors are not averaged, so they keep their rate. So does a step in a CUDA graph, which would keep one factor for
+ever.
 """
 
 from __future__ import annotations
@@ -12,15 +13,18 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from numbers import Real
 from typing import Any, Final
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from isles.proto.run.manifest import Manifest
 from isles.workers.learner.optimizers.copies import nested_optimizers, with_step_hooks
 from isles.workers.learner.optimizers.inner import uses_muon
+from isles.workers.learner.optimizers.replays import is_capturing, on_replay
 from isles.workers.learner.optimizers.step_hooks import StepHooks
 
 SPECTRAL_STEP_MAX: Final = 0.1
@@ -66,6 +70,7 @@ class StepScaler:
         self._split: list[tuple[Optimizer, dict[str, Any], list[Tensor]]] = []
         """Each group that is split at the moment, with its optimizer and all its tensors."""
         self._hooks = StepHooks(self._scale, self._restore)
+        self._replays = ExitStack()
 
     def start(self, limit: float, local_tensors: Iterable[Tensor] = ()) -> None:
         """Scale all but `local_tensors` up to the rate `limit`, unless one of the optimizers is of another kind."""
@@ -80,6 +85,7 @@ class StepScaler:
             return
         self._limit = limit
         self._hooks.install(filter(None, hookable), (optimizer for optimizer, _ in nested))
+        self._replays = on_replay(self._optimizers, self._stop_scaling)
 
     def follow(self, num_learners: float, peak: float) -> None:
         """Adopt the run's effective number of learners and its peak rate."""
@@ -88,6 +94,11 @@ class StepScaler:
     def close(self) -> None:
         """Stop scaling. Idempotent."""
         self._hooks.close()
+        self._replays.close()
+
+    def _stop_scaling(self) -> None:
+        """Leave the eager steps between replays unscaled too, so that the reported factor is that of all steps."""
+        self._limit, self.factor, self.factor_max = 0.0, 1.0, 1.0
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
@@ -104,7 +115,7 @@ class StepScaler:
         self.peak = max(self.peak, used, self._highest(self._groups(), *DECLARED_KEYS))
         if not (shared := [group for group in optimizer.param_groups if self._is_shared(group)]):
             return False
-        scalable = [group for group in shared if isinstance(group["lr"], Real)]
+        scalable = [group for group in shared if isinstance(group["lr"], Real) and not _may_be_captured(group)]
         self.factor_max = max(1.0, self._limit / self.peak) if scalable and self.peak else 1.0
         self.factor = max(1.0, min(self.num_learners, self.factor_max))
         for group in scalable if self.factor > 1 else ():
@@ -136,3 +147,7 @@ class StepScaler:
             group, rate, scaled = self._unscaled.pop()
             if group["lr"] == scaled:  # otherwise a schedule has set it since
                 group["lr"] = rate
+
+
+def _may_be_captured(group: dict[str, Any]) -> bool:
+    return any(one.is_cuda for one in group["params"][:1]) if torch.compiler.is_compiling() else is_capturing()

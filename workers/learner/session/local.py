@@ -180,7 +180,13 @@ class LocalSession(LearnerSession):
     def follow_decay(self, view: View, record: RunRecord) -> None:
         """Tell this rank's `decay` the state of the run after a step."""
         has_copies, may_refuse = view.has_parameter_copies, record.has_strict_checks
-        self.decay.follow(view.decay_lengthening, lambda: view.progress, has_copies=has_copies, may_refuse=may_refuse)
+        self.decay.follow(
+            view.decay_lengthening,
+            lambda: view.progress,
+            lambda: (record.budget.tokens or math.inf) * view.num_steps / view.tokens if view.tokens else 0,
+            has_copies=has_copies,
+            may_refuse=may_refuse,
+        )
 
     def take_step(self, step: StepReport) -> None:
         """Record one inner step of the whole learner."""
