@@ -80,6 +80,7 @@ MEMBERS: Final = {
     "gloo_devices_of": "torch:options._devices",
     "index_sampler_of": "torch:_index_sampler",
     "local_tensor_of": "torch:_local_tensor",
+    "loss_scale_of": "torch:_scale",
     "schema_of": "torch:_schema",
     "version_counter_of": "torch:_version",
     "encode_plus_of": "transformers:_encode_plus",

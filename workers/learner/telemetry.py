@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 import socket
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 
 import torch
@@ -179,37 +180,45 @@ def _scalar(value: Any) -> Tensor | float:
 
 
 class HostCopy:
-    """A window's sums on their way to the host, with one transfer per device."""
+    """Values on their way to the host, with one transfer per device.
 
-    def __init__(self, sums: Mapping[str, Tensor | float], counts: Mapping[str, int]) -> None:
-        self._counts = counts
-        self._numbers = {name: value for name, value in sums.items() if not isinstance(value, Tensor)}
+    Drop it on the training thread: freeing its events and pinned memory on another would fail a CUDA graph's capture.
+    """
+
+    def __init__(self, values: Mapping[str, Tensor | float], counts: Mapping[str, int] | None = None) -> None:
+        self._counts = counts or {}
+        self._numbers = {name: value for name, value in values.items() if not isinstance(value, Tensor)}
         by_device: dict[torch.device, dict[str, Tensor]] = defaultdict(dict)
-        for name, value in sums.items():
+        for name, value in values.items():
             if isinstance(value, Tensor):
-                by_device[value.device][name] = value
-        self._copies: list[tuple[Collection[str], Tensor]] = []
+                by_device[value.device][name] = value.reshape(-1)
+        self._copies: list[tuple[dict[str, int], Tensor]] = []
         self._events = []
         for device, tensors in by_device.items():
-            is_async = device.type in ASYNC_DEVICES
-            self._copies.append((tensors, torch.stack(list(tensors.values())).to("cpu", non_blocking=is_async)))
+            is_async, sizes = device.type in ASYNC_DEVICES, {name: len(one) for name, one in tensors.items()}
+            self._copies.append((sizes, torch.cat(list(tensors.values())).to("cpu", non_blocking=is_async)))
             if is_async:
                 self._events.append(_record_event(device))
         keep_after_fork(self)
         self.has_blocked = len(self._events) < len(self._copies)
+        self.is_late = bool(self._events)
+        """Whether a read before the next step would wait for the device."""
 
     def is_done(self) -> bool:
         return all(event.query() for event in self._events)
 
-    def means(self) -> dict[str, float]:
-        """Return the means. Waits for the device unless `is_done`."""
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the values that were tensors, flattened. Waits for the device unless `is_done`."""
         for event in self._events:
             if not event.query():
                 event.synchronize()
-        sums = dict(self._numbers)
-        for names, values in self._copies:
-            sums.update(zip(names, values.tolist(), strict=True))
-        return {name: total / self._counts[name] for name, total in sums.items()}
+        parts = (zip(sizes, torch.split(values, list(sizes.values())), strict=True) for sizes, values in self._copies)
+        return dict(chain.from_iterable(parts))
+
+    def means(self) -> dict[str, float]:
+        """Return scalars, each divided by its count, if it has one. Waits as `tensors` does."""
+        sums = self._numbers | {name: one.item() for name, one in self.tensors().items()}
+        return {name: total / self._counts.get(name, 1) for name, total in sums.items()}
 
 
 def _record_event(device: torch.device) -> Any:

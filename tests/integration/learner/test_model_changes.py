@@ -117,7 +117,7 @@ def test_copies_of_the_model_are_independent_and_no_hook_outlives_the_learner(to
 
 def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_thread(request, monkeypatch):
     assert not inspection.allows_threads(torch.device("mps"))
-    for module in (flat, inspection, audit):
+    for module in (flat, inspection):
         monkeypatch.setattr(module, "allows_threads", lambda _: False)
     readers = set()
 
@@ -127,6 +127,7 @@ def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_th
     monkeypatch.setattr(inspection, "digest_of", recorded(inspection.digest_of))
     monkeypatch.setattr(flat.FlatModel, "gather", recorded(flat.FlatModel.gather))
     toy = request.getfixturevalue("toy")
+    toy.learner._checks._audit._hashes_in_background = False  # as on any device but the CPU
     toy.model[0].bias.add_(1)
     with pytest.raises(ManifestError, match="frozen and was changed"):
         toy.train(8)

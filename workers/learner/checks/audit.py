@@ -23,16 +23,17 @@ from isles.proto.errors import ManifestError
 from isles.workers.learner.checks.check import Check
 from isles.workers.learner.private_names import version_counter_of
 from isles.workers.learner.sync.events import StepReport
+from isles.workers.learner.telemetry import HostCopy
 from isles.workers.learner.tensors.dtensors import local
-from isles.workers.learner.tensors.inspection import ModelTensors, allows_threads, has_memory, values_digest
+from isles.workers.learner.tensors.inspection import ModelTensors, has_memory, values_digest
 from isles.workers.learner.tensors.local_tensors import is_local
 from isles.workers.learner.tensors.names import EXTRA_STATE, named_tensors, renamer, state_entries
-from isles.workers.learner.tensors.samples import samples_on_host
+from isles.workers.learner.tensors.samples import sample
 
 REMEDY: Final = "Unfreeze, replace, resize or cast layers before starting, identically in all workers."
 FIRST_STEP: Final = 3
 PERIOD_STEPS: Final = 32
-"""Sampling waits for the device, so it happens only after this many steps."""
+"""Steps between two samples. Those from a GPU are compared one step later, when they have arrived."""
 SAMPLE_VALUES: Final = 64
 DRIFT_ROUNDINGS: Final = 16
 DRIFT_MIN: Final = 1e-4
@@ -68,12 +69,14 @@ class StateAudit(Check):
         frozen = (spec for spec in described.specs if spec.role == "frozen")
         self._digests = {one.name: one.values_digest for one in frozen if not self._frozen(one.name).is_inference()}
         self._stamps = {name: self._stamp(name) for name in self._digests}
-        self._hashes_in_background = all(allows_threads(self._frozen(name).device) for name in self._digests)
+        self._hashes_in_background = all(self._frozen(name).is_cpu for name in self._digests)
+        """A CUDA call on another thread would fail a graph's capture, and MPS is not thread-safe."""
         self._stateful = set(filter(self._has_optimizer_state, self._digests))  # Adagrad has state from the start
         self._sampled = [name for name in self._digests if self._frozen(name).dtype in FLOATS]
         self._accounted: set[str] = set()
         """The paths of the entries that the run lists or that are local, which saves renaming them."""
         self._samples: dict[str, Tensor] = {}
+        self._late: HostCopy | None = None
         self._num_steps = 0
         self.suspects: set[str] = set()
         """Frozen tensors that differed in the background, perhaps during a swap. The training thread decides."""
@@ -82,7 +85,12 @@ class StateAudit(Check):
     def after_step(self, step: StepReport) -> None:
         self._num_steps += 1
         if self._num_steps % PERIOD_STEPS == FIRST_STEP:
-            self.compare_samples()
+            self._late = self._take_samples()
+            if self._late.is_late:
+                return
+        if (arrived := self._late) is not None:
+            self._late = None
+            self._compare(arrived)
         if self.suspects:
             self._confirm_suspects()
 
@@ -96,6 +104,9 @@ class StateAudit(Check):
         if not self._hashes_in_background:
             self.suspects.update(self._digests)
         self._confirm_suspects()
+
+    def close(self) -> None:
+        self._late = None
 
     # -------------------------------------------------------------------------------------------------------- structure
 
@@ -132,15 +143,21 @@ class StateAudit(Check):
     # ---------------------------------------------------------------------------------------------------------- samples
 
     def compare_samples(self) -> None:
-        """Raise ManifestError if an entry has appeared, or a frozen or unlisted one has changed."""
+        """Raise ManifestError if an entry has appeared, or a frozen or unlisted one has changed. It waits."""
+        self._compare(self._take_samples())
+
+    def _take_samples(self) -> HostCopy:
         tensors = {name: self._frozen(name) for name in self._sampled}
         if self._is_strict:
             tensors.update(self._unlisted())
-        for name, found in _sample(tensors).items():
+        return _sample(tensors)
+
+    def _compare(self, samples: HostCopy) -> None:
+        for name, found in _finite(samples).items():
             first = self._samples.setdefault(name, found)
             if not found.equal(first) and not _is_rounded(first, found):
                 may_drift = name in self._digests and not self._is_trained(name)
-                if not (may_drift and _is_near(first, found, tensors[name].dtype)):
+                if not (may_drift and _is_near(first, found, self._frozen(name).dtype)):
                     raise self._changed(name)
 
     def _unlisted(self) -> Iterator[tuple[str, Tensor]]:
@@ -192,7 +209,7 @@ class StateAudit(Check):
         """Return whether the tensor has or had another type. Only its samples can then show a change."""
         if (first := self._samples.get(name)) is None:
             return False
-        found = _sample({name: (tensor := self._frozen(name))})[name]
+        found = _finite(_sample({name: (tensor := self._frozen(name))}))[name]
         return tensor.dtype != self._initial_forms[name][1] or (not found.equal(first) and _is_rounded(first, found))
 
     def _stamp(self, name: str) -> tuple[int, int]:
@@ -249,9 +266,14 @@ def _numbers(name: str, value: object) -> Iterator[tuple[str, Tensor]]:
             yield from _numbers(f"{name}.{key}", item)
 
 
-def _sample(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _sample(tensors: Mapping[str, Tensor]) -> HostCopy:
     real = {name: one for name, one in tensors.items() if not one.is_complex() and has_memory(local(one))}
-    return samples_on_host(real, SAMPLE_VALUES)
+    samples = {name: sample(one, SAMPLE_VALUES) for name, one in real.items()}
+    return HostCopy({name: one if one.dtype in FLOATS else one.float() for name, one in samples.items()})
+
+
+def _finite(samples: HostCopy) -> dict[str, Tensor]:
+    return {name: one.float().nan_to_num(0, 0, 0) for name, one in samples.tensors().items()}
 
 
 def _is_rounded(first: Tensor, found: Tensor) -> bool:

@@ -20,12 +20,13 @@ from isles.workers.learner.checks.check import Check
 from isles.workers.learner.loop.average_tensors import AverageTensors
 from isles.workers.learner.optimizers.copies import nested_optimizers
 from isles.workers.learner.sync.events import StepReport
+from isles.workers.learner.telemetry import HostCopy
 from isles.workers.learner.tensors.dtensors import local
 from isles.workers.learner.tensors.inspection import has_memory
 from isles.workers.learner.tensors.samples import sample
 
 READ_STEPS: Final = 8
-"""Steps between two readings of the decay, each of which waits for the device."""
+"""Steps between two readings of the decay. One from a GPU takes effect a step later, when it has arrived."""
 WEIGHT_MIN: Final = 0.002
 """Smallest correction that is applied. A smaller one waits for more, since it costs a pass over the model."""
 WINDOW_STEPS: Final = 12
@@ -66,7 +67,9 @@ class AverageHorizon(Check):
         self._own_log: Tensor | float = 0.0
         """The logarithm of the script's decay since the last reading."""
         self._owed_log = 0.0
-        self._num_steps = self._tokens = 0
+        self._num_steps = self._tokens = self._tokens_read = 0
+        self._late: tuple[HostCopy, int] | None = None
+        """A reading of `_own_log`, and the worker's tokens at that time."""
 
     @torch.no_grad()
     def start(self) -> None:
@@ -75,7 +78,7 @@ class AverageHorizon(Check):
             average.work.fill_(view.work_done)
             for mean, source in average.pairs if self._is_fresh else ():
                 local(mean).copy_(local(source))
-        self._tokens = view.tokens
+        self._tokens = self._tokens_read = view.tokens
         self._before = self._sample()[0]
 
     @torch.no_grad()
@@ -86,10 +89,19 @@ class AverageHorizon(Check):
         self._own_log = self._own_log + torch.log1p(-_weight(self._before, mean, source).clamp(0, 0.999))
         self._before = mean
         self._num_steps += 1
-        if self._num_steps % READ_STEPS == 0 and (own_log := float(self._own_log)):
-            self._own_log = 0.0
-            self._average.log_decay.fill_(own_log / max(1, self._view().tokens - self._tokens))
-            self._catch_up(WEIGHT_MIN)
+        if self._num_steps % READ_STEPS == 0:
+            self._late, self._own_log = (HostCopy({"log": self._own_log}), self._view().tokens), 0.0
+            if self._late[0].is_late:
+                return
+        if self._late is not None:
+            (reading, tokens), self._late = self._late, None
+            if own_log := reading.means()["log"]:
+                self._average.log_decay.fill_(own_log / max(1, tokens - self._tokens_read))
+                self._tokens_read = tokens
+                self._catch_up(WEIGHT_MIN)
+
+    def close(self) -> None:
+        self._late = None
 
     def finish(self) -> None:
         """Cover the rest of the run. Call it on the final weights: a worker that returns late has only older ones."""

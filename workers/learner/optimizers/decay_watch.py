@@ -261,8 +261,8 @@ class DecayWatch:
             self._count(late[0], late[1].means(), taken)
         steps = [(one.optimizer, step) for one in self._watched for step in self._take_steps(one)]
         numbers = [one for _, (flag, groups) in steps for one in (flag, *(n for group in groups for n in group[1:3]))]
-        if far := {str(id(one)): one.reshape(()) for one in numbers if _is_far(one)}:
-            self._late = steps, HostCopy(far, dict.fromkeys(far, 1))
+        if far := {str(id(one)): one for one in numbers if _is_far(one)}:
+            self._late = steps, HostCopy(far)
         else:
             self._count(steps, {}, taken)
         return taken
