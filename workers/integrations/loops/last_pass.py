@@ -19,7 +19,8 @@ from isles.workers.learner.tensors.dtensors import local
 def unchanged(model: nn.Module, optimizers: Sequence[Optimizer], *, are_steps_hidden: bool = False) -> Iterator[None]:
     """Undo what each forward pass does to the buffers, and each optimizer step to the parameters, for a block.
 
-    Steps that no hook sees are undone only at its end.
+    Steps that no hook sees are undone only at its end. Compiled code may allow no graph break, and its backward pass
+    may need the buffers, so they return at the next `state_dict` instead.
     """
     buffers = [
         (module, name, one, _copy(one))
@@ -27,16 +28,25 @@ def unchanged(model: nn.Module, optimizers: Sequence[Optimizer], *, are_steps_hi
         for name, one in module.named_buffers(recurse=False)
     ]
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    is_deferred = False
+
+    def restore_deferred(*_: object) -> None:
+        if is_deferred:
+            restore_buffers()
+
     def restore_buffers(*_: object) -> None:
-        for module, name, buffer, values in () if is_capturing() else buffers:
+        nonlocal is_deferred
+        is_deferred = torch.compiler.is_compiling() or is_capturing()
+        for module, name, buffer, values in () if is_deferred else buffers:
             if getattr(module, name).shape == buffer.shape:  # otherwise it is a cache that has grown
                 setattr(module, name, buffer)
                 local(buffer.data).copy_(values)  # through `data`, since the backward pass may check its version
 
     with ExitStack() as hooks:
         hooks.callback(restore_buffers)
-        hooks.enter_context(uncopied(nn.Module.register_forward_hook(model, restore_buffers)))
+        if buffers:  # a new hook may compile the model again
+            hooks.enter_context(uncopied(nn.Module.register_forward_hook(model, restore_buffers)))
+            hooks.enter_context(uncopied(model.register_state_dict_pre_hook(restore_deferred)))  # type: ignore[no-untyped-call]
         hooks.enter_context(undone_steps(optimizers, restore_buffers, are_steps_hidden=are_steps_hidden))
         yield
 
@@ -53,7 +63,6 @@ def undone_steps(
     trained = {id(one): one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
     parameters = [(one, _copy(one)) for one in trained.values()]
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def restore(*_: object) -> None:
         for parameter, values in () if is_capturing() else parameters:
             local(parameter.data).copy_(values)

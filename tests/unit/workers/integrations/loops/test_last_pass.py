@@ -44,6 +44,32 @@ def test_a_save_in_the_last_pass_holds_the_weights_from_before(kind):
     assert not torch.equal(model[0].weight, before["0.weight"])
 
 
+class Sign(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self):
+        for one in self.param_groups[0]["params"]:
+            one.sub_(one.grad.sign())
+
+
+@pytest.mark.long
+def test_the_last_pass_changes_nothing_if_it_is_compiled_without_graph_breaks():
+    model = nn.Sequential(nn.Linear(2, 4), nn.BatchNorm1d(4))
+    step = torch.compile((optimizer := Sign(model.parameters(), {})).step, backend="aot_eager", fullgraph=True)
+    model.compile(backend="aot_eager", fullgraph=True)
+
+    def train():
+        model(torch.randn(8, 2))[0].sum().backward()
+        step()
+
+    train()
+    before = copy.deepcopy(model.state_dict())
+    with unchanged(model, [optimizer]):
+        train()
+        torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+    train()
+    assert not torch.equal(model[0].weight, before["0.weight"])
+
+
 @pytest.mark.parametrize("save", [lambda _: torch.save(1, "one.pt"), nn.Module.state_dict], ids=["save", "state_dict"])
 def test_a_turn_lasts_from_the_first_save_to_its_end(tmp_path, monkeypatch, save):
     monkeypatch.chdir(tmp_path)
