@@ -68,8 +68,6 @@ def train_fleet(job: Job, row: dict[str, Any], deadline: float) -> None:
     """Fill in the row. The links slow down once all have joined, which saves the time of the first download."""
     names = list(job.wait_for("ready", deadline))
     broker = Address.parse(json.loads((job.run / "state.json").read_bytes())["address"])
-    # The proxy sleeps at least a millisecond after each write, so its usual writes would carry only 30 Mbit/s.
-    proxy.PACED_BYTES = proxy.PIECE_BYTES  # type: ignore[misc]
     with closing(proxy.Network(broker, names)) as network:
         network.start()
         job.release({name: str(address) for name, address in network.addresses.items()})

@@ -26,6 +26,8 @@ PIECE_BYTES: Final = 64 << 10
 """Size of each read."""
 PACED_BYTES: Final = 4 << 10
 """Size of each write under a rate limit. Small relative to one second of traffic, for even pacing."""
+CREDIT_SECONDS: Final = 0.005
+"""Lateness that the next writes make up for. A sleep lasts at least a millisecond, which would cap the rate."""
 PIECES_MAX: Final = 64
 """Reads buffered per connection and direction: 4 MiB, or a third of a second at 100 Mbit/s."""
 CONNECT_SECONDS: Final = 5.0
@@ -72,7 +74,7 @@ class _Pipe:
             await self._pieces.put((clock() + self._link.shape.delay_seconds, piece))
 
     async def _deliver(self) -> None:
-        clock = asyncio.get_running_loop().time
+        clock, free_at = asyncio.get_running_loop().time, 0.0
         while True:
             due, piece = await self._pieces.get()
             await asyncio.sleep(max(0.0, due - clock()))
@@ -86,7 +88,8 @@ class _Pipe:
                 await self._writer.drain()
                 if not self._link.shape.bytes_per_second:
                     break
-                await asyncio.sleep(len(part) / self._link.shape.bytes_per_second)
+                free_at = max(free_at, clock() - CREDIT_SECONDS) + len(part) / self._link.shape.bytes_per_second
+                await asyncio.sleep(max(0.0, free_at - clock()))
 
 
 class Link:
