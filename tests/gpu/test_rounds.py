@@ -147,6 +147,9 @@ def finding_races(emulator, monkeypatch):
 
 def race(rule):
     host, other = Worker(make_model("cpu", MIXED[:2]), **rule), Worker(make_model("cuda", MIXED[:2]), False, **rule)
+    for fragment in (0, 1, 0):
+        for worker in (host, other):
+            worker.encode(worker.take(fragment))
     return len(list(act_at_random(host, other, 50)))
 
 
@@ -159,7 +162,7 @@ def test_the_streams_wait_for_each_other(finding_races, rule):
 def test_a_missing_wait_would_be_found(finding_races, monkeypatch, wait):
     monkeypatch.setattr(finding_races.Stream, wait, lambda *_: None)
     with pytest.raises(finding_races.RaceError):
-        race(RULES[1])
+        race(RULES[0])
 
 
 def test_the_doctor_finds_a_snapshot_that_is_overwritten(monkeypatch):
