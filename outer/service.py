@@ -268,7 +268,7 @@ class Outer:
 
     def open_memory(self, record: RunRecord) -> tuple[StateStore, Capacity]:
         """Divide the machine's memory, and create the state cache. The simulator overrides this."""
-        from isles.outer.drivers.state_cache import StateCache  # defer loading NumPy until a run exists
+        from isles.outer.drivers.state_cache import StateCache  # the simulator loads no NumPy
 
         plan = check_resources(record, self._settings, self._logger)
         states = StateCache(plan.state_cache_bytes, self._settings.scratch_dir, plan.spare_bytes, plan.idle_bytes)
@@ -435,12 +435,14 @@ def serve(settings: OuterSettings, *, logger: Logger, should_stop: threading.Eve
 
     Raises UnreachableError if no broker answers at startup, and RefusedError or FencedError if it refuses this outer.
     """
+    from isles.proto.codec.parallel import keeping_threads
     from isles.proto.transport.dial import dial
 
     transport = dial(settings.broker, settings.key)
     try:
         connection = Connection(make_hello(settings), transport, SystemClock())
-        Outer(settings, connection, logger).run(should_stop)
+        with keeping_threads():
+            Outer(settings, connection, logger).run(should_stop)
     finally:
         transport.close()
     return 0

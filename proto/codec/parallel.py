@@ -1,6 +1,6 @@
 """Run tasks that release the GIL on all available cores.
 
-Threads live for one call, so a forked process inherits no pool. Work is divided by size and never by thread count, so
+Threads live for one call, unless the process asks to keep them. Work is divided by size and never by thread count, so
 results do not depend on the number of cores.
 """
 
@@ -10,6 +10,8 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -22,9 +24,11 @@ from isles.proto.runtime.digests import begin_digest
 TASK_VALUES: Final = 15 << 16
 """Values per task: the least common multiple of a step codec's block and a chunk of `sums.sum_of_squares`."""
 
-_helpers: Final[set[threading.Thread]] = set()
-"""The running helper threads. Concurrent and nested calls start only as many more as there are cores left."""
+_kept: Final[list[ThreadPoolExecutor]] = []
+_helpers: Final[set[object]] = set()
+"""A token for each running helper. Concurrent and nested calls start only as many more as there are cores left."""
 os.register_at_fork(after_in_child=_helpers.clear)
+os.register_at_fork(after_in_child=_kept.clear)
 
 
 def run_all[Result](tasks: Iterable[Callable[[], Result]]) -> list[Result]:
@@ -44,22 +48,19 @@ def run_all[Result](tasks: Iterable[Callable[[], Result]]) -> list[Result]:
             errors[index] = error
 
     def assist() -> None:
-        try:
-            while waiting and not errors:
-                run_next()
-        finally:
-            _helpers.discard(threading.current_thread())
+        while waiting and not errors:
+            run_next()
 
     num_tasks, num_cores = len(waiting), available_cores()
-    threads: list[threading.Thread] = []
+    joins: list[Callable[[], object]] = []
     try:
         while waiting and not errors:
-            threads += _start_helpers(assist, min(num_cores - len(_helpers), len(waiting)) - 1)
+            joins += _start_helpers(assist, min(num_cores - len(_helpers), len(waiting)) - 1)
             run_next()
     finally:
         waiting.clear()
-        for thread in threads:
-            thread.join()
+        for join in joins:
+            join()
     try:
         if errors:
             raise errors[min(errors)]
@@ -68,16 +69,52 @@ def run_all[Result](tasks: Iterable[Callable[[], Result]]) -> list[Result]:
     return [results[index] for index in range(num_tasks)]
 
 
-def _start_helpers(assist: Callable[[], None], count: int) -> Iterator[threading.Thread]:
-    for _ in range(count):
-        thread = threading.Thread(target=assist, name="isles-kernel")
-        _helpers.add(thread)
+def _start_helpers(assist: Callable[[], None], count: int) -> Iterator[Callable[[], object]]:
+    """Run `assist` on up to `count` threads, and yield for each a function that waits for it."""
+
+    def run(helper: object) -> None:
         try:
-            thread.start()
+            assist()
+        finally:
+            _helpers.discard(helper)
+
+    def join(helper: object, future: Future[None]) -> None:
+        if not future.cancel():  # in a nested call, all threads could otherwise wait for the queue
+            future.result()
+        _helpers.discard(helper)
+
+    for _ in range(count):
+        _helpers.add(helper := object())
+        try:
+            if _kept:
+                yield partial(join, helper, _kept[-1].submit(run, helper))
+            else:
+                thread = threading.Thread(target=run, args=(helper,), name="isles-kernel")
+                thread.start()
+                yield thread.join
         except RuntimeError:  # no thread can start at the process limit or during interpreter shutdown
-            _helpers.discard(thread)
+            _helpers.discard(helper)
             return
-        yield thread
+
+
+@contextmanager
+def keeping_threads() -> Iterator[None]:
+    """Reuse the helper threads within this block.
+
+    A thread starts under the GIL, so on many cores the starts would take as long as a pass over a fragment.
+    """
+    num_helpers, ready = max(1, available_cores() - 1), threading.Event()
+    with ThreadPoolExecutor(num_helpers, thread_name_prefix="isles-kernel") as executor:
+        try:
+            with suppress(RuntimeError):  # start all threads now, since a later failure would leave a task queued
+                for _ in range(num_helpers):
+                    executor.submit(ready.wait)
+                _kept.append(executor)
+            ready.set()
+            yield
+        finally:
+            ready.set()
+            _kept[:] = [other for other in _kept if other is not executor]
 
 
 def run_spans[Result](task: Callable[[int, int], Result], size: int) -> list[Result]:
