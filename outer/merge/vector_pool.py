@@ -54,9 +54,12 @@ class VectorPool:
     def give_back(self, *vectors: Vector | None) -> None:
         """Take over vectors that their owner will not use again. Those that `take` did not map are ignored."""
         sources = [getattr(vector.base, "obj", None) for vector in vectors if vector is not None]
+        mappings = [source for source in sources if isinstance(source, _Mapping)]
+        if not mappings and not self._idle:
+            return
+        bytes_max = self._idle_bytes_max()  # it reads files, for which no other merge should wait
         with self._lock:
-            self._idle += [source for source in sources if isinstance(source, _Mapping)]
-            bytes_max = self._idle_bytes_max() if self._idle else 0
+            self._idle += mappings
             while self._idle and self.idle_bytes > bytes_max:
                 del self._idle[0]
 

@@ -54,6 +54,12 @@ def test_the_pool_follows_its_limit():
     assert pool.idle_bytes == 0
 
 
+def test_no_merge_waits_while_the_limit_is_read():
+    pool = VectorPool(lambda: 0 if pool._lock.locked() else 1 << 30)
+    pool.give_back(pool.take(PAGE))
+    assert pool.idle_bytes == HUGE_PAGE_BYTES
+
+
 def test_foreign_arrays_are_not_kept():
     pool = VectorPool(lambda: 1 << 30)
     pool.give_back(None, np.zeros(PAGE, np.float32), np.frombuffer(bytes(8), np.float32), pool.take(PAGE)[1:])
