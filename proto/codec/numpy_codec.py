@@ -32,6 +32,9 @@ CHUNK_BLOCKS: Final = 512
 
 CHUNK_VALUES: Final = CHUNK_BLOCKS * BLOCK_VALUES
 
+STREAM_VALUES: Final = 1 << 20
+"""Values per piece of a checkpoint. Each piece takes the GIL twice, which the merges on other cores need too."""
+
 
 def encode(name: str, values: Vector, *, is_fixed_order: bool = True) -> bytes:
     """Compute the reference result of `dispatch.encode`."""
@@ -76,14 +79,11 @@ def stream_fp32(values: Vector) -> Iterator[bytes]:
     """Encode as `fp32` without a full-size temporary, and return the payload in pieces."""
     codec, vector = codec_named("fp32"), checked_input(values)
     assert isinstance(codec, PlaneCodec)
-    _checked_peak(codec, vector)
-    bits = vector.view(np.uint32)
-    pieces = (
-        (bits[first:last] >> 8 * plane).astype(np.uint8).data
-        for plane in range(codec.planes)
-        for first, last in spans(bits.size, CHUNK_VALUES)
-    )
-    return pack_planes(codec, num_values=bits.size, pieces=pieces)
+    if not np.isfinite(_magnitude(vector)):
+        _checked_peak(codec, vector)  # names the values
+    planes = np.ascontiguousarray(vector, "<f4").view(np.uint8).reshape(-1, codec.planes).T
+    pieces = (plane[first:last].copy().data for plane in planes for first, last in spans(vector.size, STREAM_VALUES))
+    return pack_planes(codec, num_values=vector.size, pieces=pieces)
 
 
 def is_zero_magnitude(codec: PlaneCodec, magnitude: float) -> bool:
