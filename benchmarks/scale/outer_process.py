@@ -47,7 +47,7 @@ DELTA_SCALE: Final = 0.02
 WARM_UP_ROUNDS: Final = 2
 """The first version has no momentum, and the second still takes fresh memory."""
 WAIT_SECONDS: Final = 900.0
-POLL_SECONDS: Final = 0.05
+POLL_SECONDS: Final = 0.01
 COLUMNS: Final = ("user", "system", "CPU", "wall")
 
 
@@ -62,12 +62,13 @@ class Side:
     def __init__(self, stack: ExitStack, command: Sequence[str], flags: Sequence[str], manifest: Manifest) -> None:
         self._stack, self._manifest = stack, manifest
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="isles-outer-process-")))
-        broker = self._start("broker", *isles_command("broker", "--store", str(self._folder / "store"), "--port", "0"))
-        address = wait_for_address(self._folder, broker)
+        store = str(self._folder / "store")
+        self.broker = self._start("broker", *isles_command("broker", "--store", store, "--port", "0"))
+        address = wait_for_address(self._folder, self.broker)
         fixed = ["--id=outer", "--checkpoint-versions=1000", f"--require-learners={NUM_LEARNERS}"]
         self._outer_command = [*command, "outer", "--broker", address, *fixed, *flags]
         self._num_starts = 0
-        self._outer: ChildProcess
+        self.outer: ChildProcess
         self._cost = Cost()
         self.peak_bytes: dict[str, int] = {}
         """The process's peak memory by the end of each phase."""
@@ -81,23 +82,31 @@ class Side:
     def start_outer(self, phase: str) -> None:
         """Kill any running outer, and measure from its successor's start until that has every state."""
         if self._num_starts:
-            self._outer.kill()
-            self._outer.wait(WAIT_SECONDS)
+            self.outer.kill()
+            self.outer.wait(WAIT_SECONDS)
         self._num_starts += 1
-        self._outer, self._cost = self._start(self._name, *self._outer_command), Cost()
+        self.outer, self._cost = self._start(self._name, *self._outer_command), Cost()
         with self._measuring(phase):
             self._wait(lambda: len(self._events("state.recovered")) >= len(self._manifest.fragments))
 
     def merge(self, phase: str, number: int, payloads: Sequence[tuple[Any, ...]]) -> None:
         """Measure a round of every fragment. Each payload comes with its learner, fragment and metadata."""
-        self._wait(lambda: all(one.is_live for one in self.status().learners))  # they were silent in the other's turn
+        self.wait_for_learners()
         with self._measuring(phase):
             for learner, fragment, metadata, payload in payloads:
                 member = self.learners.members[learner]
                 name = ContributionId(member.name, fragment, member.incarnation, number)
                 offer = Offer(contribution=metadata.changed(id=name))
                 expect(self.learners.ask(member, offer, ASK_SECONDS, payload), Accepted)
-            self._wait(lambda: len(self._events("round.merged")) >= (number + 1) * len(self._manifest.fragments))
+            self.wait_for_rounds((number + 1) * len(self._manifest.fragments))
+
+    def wait_for_learners(self) -> None:
+        """Wait until all count as live. They are silent between measurements."""
+        self._wait(lambda: all(one.is_live for one in self.status().learners))
+
+    def wait_for_rounds(self, count: int) -> None:
+        """Wait until the running outer has committed this many versions."""
+        self._wait(lambda: len(self._events("round.merged")) >= count)
 
     def finish_checkpoints(self, phase: str) -> None:
         """Measure the checkpoints that an outer writes after a replay."""
@@ -124,12 +133,12 @@ class Side:
         self.peak_bytes[phase] = self._cost.peak_bytes
 
     def _sample(self) -> None:
-        self._cost = read_cost(self._outer.pid) or self._cost
+        self._cost = read_cost(self.outer.pid) or self._cost
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
         deadline = time.monotonic() + WAIT_SECONDS
         while not is_done():
-            if time.monotonic() > deadline or self._outer.poll() is not None:
+            if time.monotonic() > deadline or self.outer.poll() is not None:
                 raise SystemExit(f"the outer stalled or failed: {tail(self._folder, self._name)}")
             self._sample()
             for member in self.learners.members:
@@ -139,7 +148,8 @@ class Side:
     def _events(self, event: str) -> list[dict[str, Any]]:
         path = self._folder / f"{self._name}.jsonl"
         lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
-        return [line for line in map(json.loads, lines) if line["event"] == event]
+        name = json.dumps(event).encode()  # parsing every line would delay the learners' uploads
+        return [found for line in lines if name in line and (found := json.loads(line))["event"] == event]
 
     def _start(self, name: str, *command: str) -> ChildProcess:
         log = ["--log-file", str(self._folder / f"{name}.jsonl"), "--log-level", "debug", "--exit-with-parent"]

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks.scale.pool import LearnerPool, expect
-from isles.proto.codec import encode
+from isles.proto.codec import encode, encode_state
 from isles.proto.messages import BlobRef, Contribution, Init, Initialised, Stored, Upload, VersionInfo
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
@@ -116,7 +116,7 @@ def start_run(
     values = np.empty(max(fragment.num_values for fragment in manifest.fragments), np.float32)
     for fragment in manifest.fragments:
         part = first_parameters(seed, fragment.fragment_id, values[: fragment.num_values])
-        payload = encode("fp32", part)
+        payload = encode_state(part)
         blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
         expect(pool.ask(member, Upload(blob=blob), ASK_SECONDS, payload), Stored)
         digest = digest_of(part.astype("<f4", copy=False).view("u1").data)

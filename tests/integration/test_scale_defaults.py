@@ -58,3 +58,10 @@ def test_two_real_outers_are_compared_through_versions_and_restarts(shape):
 def test_a_payload_crosses_a_long_link_in_both_directions(flag):
     output = output_of("long_link.py", flag)
     assert len(re.findall(r"MB per round trip", output)) == 2
+
+
+@LONG
+@pytest.mark.timeout(600)
+def test_the_outers_throughput_is_measured_by_cores():
+    output = output_of("scale/outer_cores.py", "--width", "16", "--depth", "1", "--vocabulary", "4096")
+    assert re.search(r"^\| 1( \| [\d.]+){5} \|$", output, re.MULTILINE)
