@@ -2,7 +2,8 @@
 
 The kernel clears every fresh page at its first use, which can take a fifth of the CPU time of a version. So a vector's
 owner gives it back when it is done, and the next merge takes it, whatever its fragment's size: Linux resizes a mapping
-without copying it. Fresh memory is mapped only when no idle vector is left.
+without copying it. While the pool has room, it keeps very different sizes apart. Otherwise the small fragments would
+shrink an embedding's vectors, and each of its rounds would wait for fresh pages.
 
 A vector that nobody gives back is freed like any other array.
 """
@@ -24,6 +25,8 @@ from isles.proto.rules.sizing import VALUE_BYTES
 
 HUGE_PAGE_BYTES: Final = 2 << 20
 """Linux aligns a mapping of whole huge pages, so that it keeps them when it is resized."""
+SIZE_FACTOR_MAX: Final = 2
+"""While the pool is at most half full, a vector is resized by at most this factor."""
 
 
 class _Mapping(mmap.mmap):
@@ -36,6 +39,7 @@ class VectorPool:
     def __init__(self, idle_bytes_max: Callable[[], int] = lambda: 0) -> None:
         """Keep up to `idle_bytes_max()` bytes between uses. Each `give_back` asks again."""
         self._idle_bytes_max = idle_bytes_max
+        self._bytes_max = 0
         self._idle: list[_Mapping] = []
         self._lock = threading.Lock()
 
@@ -60,6 +64,7 @@ class VectorPool:
         bytes_max = self._idle_bytes_max()  # it reads files, for which no other merge should wait
         with self._lock:
             self._idle += mappings
+            self._bytes_max = bytes_max
             while self._idle and self.idle_bytes > bytes_max:
                 del self._idle[0]
 
@@ -70,7 +75,10 @@ class VectorPool:
 
     def _resize_idle(self, size: int) -> _Mapping | None:
         with self._lock:
+            has_room = 2 * (self.idle_bytes + size) <= self._bytes_max
             for mapping in sorted(self._idle, key=lambda one: abs(len(one) - size)):
+                if has_room and max(len(mapping), size) > SIZE_FACTOR_MAX * min(len(mapping), size):
+                    continue
                 with suppress(BufferError):  # an array still points into it, so it must not be overwritten yet
                     mapping.resize(size)
                     self._idle.remove(mapping)

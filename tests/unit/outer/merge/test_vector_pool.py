@@ -44,6 +44,14 @@ def test_the_nearest_size_is_taken():
     assert pool.take(5 * PAGE)[0] == 4
 
 
+@pytest.mark.parametrize(("limit_pages", "is_kept"), [(20, True), (19, False)])
+def test_a_small_fragment_leaves_a_large_vector_whole_if_there_is_room(limit_pages, is_kept):
+    pool = VectorPool(lambda: limit_pages * HUGE_PAGE_BYTES)
+    pool.give_back(filled(pool, 9 * PAGE, 7))
+    pool.give_back(filled(pool, PAGE, 1))
+    assert (pool.take(9 * PAGE) == 7).all() == is_kept
+
+
 def test_the_pool_follows_its_limit():
     limit = 2 * HUGE_PAGE_BYTES
     pool = VectorPool(lambda: limit)
