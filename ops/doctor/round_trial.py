@@ -17,9 +17,10 @@ from isles.proto.run.record import SyncSettings
 from isles.workers.learner.comm.delta_encoding import encode_delta
 from isles.workers.learner.devices.pinned import POLL_SECONDS, has_streams
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
-from isles.workers.learner.sync.device_deltas import DeviceDeltas, Parts, Quantised
+from isles.workers.learner.sync.device_deltas import DeviceDeltas
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.sync.part_deltas import PartDeltas
+from isles.workers.learner.sync.parts import Parts, Quantised
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.learner.tensors.windows import whole_parts

@@ -9,9 +9,10 @@ from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.comm.delta_encoding import encode_delta
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
-from isles.workers.learner.sync.device_deltas import DeviceDeltas, Parts
+from isles.workers.learner.sync.device_deltas import DeviceDeltas
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.sync.part_deltas import PartDeltas
+from isles.workers.learner.sync.parts import Parts
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.learner.tensors.windows import whole_parts

@@ -14,8 +14,8 @@ from isles.proto.run.codec_names import CodecName
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.sync.decay import Decay, report_of
 from isles.workers.learner.sync.delta_buffers import Taken
-from isles.workers.learner.sync.device_deltas import Quantised
 from isles.workers.learner.sync.events import SubmitDelta
+from isles.workers.learner.sync.parts import Quantised
 from isles.workers.learner.sync.still_rows import confirm_decay
 from isles.workers.learner.tensors.flat import FlatModel
 

@@ -15,8 +15,8 @@ from isles.proto.messages import AskSteps, Report, ShardGroup
 from isles.proto.run.ids import ContributionId
 from isles.workers.learner.devices.fork_safety import abandon_after_fork
 from isles.workers.learner.sync.delta_buffers import Taken
-from isles.workers.learner.sync.device_deltas import Quantised
 from isles.workers.learner.sync.events import Event, LeadLimited, StepTimesReported, SyncRequested, VersionArrived
+from isles.workers.learner.sync.parts import Quantised
 
 
 class Mailbox:

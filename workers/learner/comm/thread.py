@@ -83,7 +83,6 @@ from isles.workers.learner.comm.version_builder import BuiltVersion, VersionBuil
 from isles.workers.learner.devices.pinned import POLL_SECONDS
 from isles.workers.learner.sync.costs import CostMeter
 from isles.workers.learner.sync.delta_buffers import CachedVersion, DeltaBuffers, Taken
-from isles.workers.learner.sync.device_deltas import Quantised
 from isles.workers.learner.sync.events import (
     LeadLimited,
     PayloadEncoded,
@@ -93,6 +92,7 @@ from isles.workers.learner.sync.events import (
     SyncRequested,
     VersionArrived,
 )
+from isles.workers.learner.sync.parts import Quantised
 from isles.workers.learner.sync.progress_estimate import Estimate
 from isles.workers.learner.sync.state_machine import NOT_FINITE
 from isles.workers.learner.tensors.flat import FlatModel

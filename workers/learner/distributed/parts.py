@@ -9,30 +9,22 @@ The threads use the ranks' private channel, so they cannot wait for the model's 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
 
 from isles.proto.codec.frame import Buffer
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.errors import UnreachableError
-from isles.workers.learner.devices.pinned import POLL_SECONDS
 from isles.workers.learner.distributed.calls import Calls
-from isles.workers.learner.distributed.channel import LEADER, Channel
 from isles.workers.learner.distributed.connection import Tag
 from isles.workers.learner.distributed.layout import Layout
-from isles.workers.learner.sync.device_deltas import Parts
+from isles.workers.learner.distributed.rank_model import RankModel
 from isles.workers.learner.sync.parcels import Share, contribution_layout
-from isles.workers.learner.sync.part_deltas import PartDeltas
+from isles.workers.learner.sync.parts import Parts
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.windows import find_windows
-
-if TYPE_CHECKING:
-    from isles.workers.learner.distributed.rank_model import RankModel
 
 
 class GroupParts(Parts):
@@ -94,20 +86,3 @@ class GroupParts(Parts):
 
     def read_residual(self, fragment: int, out: Tensor) -> None:
         self._calls.run(self._rank.read_residual, fragment, wholes=self._named(fragment, out))
-
-
-def serve_leader(lane: Channel, deltas: PartDeltas) -> None:
-    """On a follower's own thread: answer `GroupParts` until the channel is closed."""
-    with suppress(UnreachableError), lane.closing_on_error():
-        while True:
-            match lane.broadcast():
-                case ["receive", fragment, number, size_bytes]:
-                    payload = torch.empty(size_bytes, dtype=torch.uint8, device=HOST)
-                    lane.receive({LEADER: payload})
-                    deltas.receive(fragment, number, payload.numpy().data)
-                    lane.gather(None)
-                case ["send", number, sizes] if (parcel := deltas.submitted(number)) is not None:
-                    while not (parcel.is_ready or lane.is_closed):
-                        time.sleep(POLL_SECONDS)
-                    lane.send({LEADER: parcel.memory[: sizes[lane.index]]})
-                    deltas.release(number)

@@ -21,8 +21,8 @@ from isles.workers.learner.checkpoint import Checkpoint, read_verified, write_sh
 from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.connection import Tag
+from isles.workers.learner.distributed.follower_thread import serve_leader
 from isles.workers.learner.distributed.layout import RankReport
-from isles.workers.learner.distributed.parts import serve_leader
 from isles.workers.learner.distributed.shard_files import for_this_rank, shard_entries
 from isles.workers.learner.distributed.topology import Topology, fsdp_modules, is_a
 from isles.workers.learner.distributed.transfer import Tensors, Transfer

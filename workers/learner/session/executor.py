@@ -32,7 +32,7 @@ from isles.workers.learner.devices.timeline import timeline_of
 from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.sync.costs import Measure
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
-from isles.workers.learner.sync.device_deltas import DeviceDeltas, Parts
+from isles.workers.learner.sync.device_deltas import DeviceDeltas
 from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,
@@ -51,6 +51,7 @@ from isles.workers.learner.sync.events import (
     SubmitDelta,
 )
 from isles.workers.learner.sync.non_finite import NonFiniteWatch
+from isles.workers.learner.sync.parts import Parts
 from isles.workers.learner.sync.state_machine import NOT_FINITE, SyncStateMachine
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import BufferSlot

@@ -22,9 +22,9 @@ from isles.workers.learner.distributed.parts import GroupParts
 from isles.workers.learner.distributed.shard_files import for_this_rank
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.options import Options
-from isles.workers.learner.sync.device_deltas import Parts
 from isles.workers.learner.sync.events import ApplyVersion
 from isles.workers.learner.sync.part_deltas import PartDeltas, work_device
+from isles.workers.learner.sync.parts import Parts
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.dtensors import is_dtensor
 from isles.workers.learner.tensors.flat import FlatModel

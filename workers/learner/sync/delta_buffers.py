@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from threading import Lock
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 
@@ -33,10 +33,8 @@ from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
 from isles.workers.learner.sync.changing_buffers import ChangingBuffers
 from isles.workers.learner.sync.delta import PendingDelta, Replace
 from isles.workers.learner.sync.events import SubmitDelta
+from isles.workers.learner.sync.parts import Quantised
 from isles.workers.learner.tensors.flat import FlatModel, FlatViews
-
-if TYPE_CHECKING:
-    from isles.workers.learner.sync.device_deltas import Quantised
 
 WAIT_SECONDS: Final = 60.0
 """Lock timeout. A lock is normally held about as long as decoding a fragment takes."""

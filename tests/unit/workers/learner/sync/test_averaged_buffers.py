@@ -13,9 +13,9 @@ from isles.proto.run.features import ABSOLUTE_BUFFERS, FIXED_ORDER_SUMS
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.learner.comm.delta_encoding import Encode, encode_delta
+from isles.workers.learner.comm.delta_encoding import encode_delta
 from isles.workers.learner.comm.new_run import NewRun
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
@@ -55,7 +55,7 @@ class Site:
         if self.payload is None:
             delta = self.deltas.borrow(self.id)
             take = SubmitDelta(BUFFERS, self.id, delta.version, 1, 1, 1.0, {}, None)
-            encoded = encode_delta(Encode(take, delta, self.flat.gather(BUFFERS)), self.flat, SYNC)
+            encoded = encode_delta(Taken(take, "fp32", delta, self.flat.gather(BUFFERS)), self.flat)
             self.deltas.release(self.id)
             self.payload = encoded and encoded.payload
 
