@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from isles.proto.errors import ConfigError, IslesError, OutOfMemoryError
-from isles.proto.rules.sizing import VALUE_BYTES
+from isles.proto.rules.sizing import STREAMED_FRAGMENTS, VALUE_BYTES
 from isles.proto.run.record import Scalar
 from isles.proto.runtime.quantities import gibibytes as gibibytes  # noqa: PLC0414
 from isles.workers.learner.comm.preflight import CHECKPOINT_BYTES_PER_VALUE
@@ -23,9 +23,9 @@ from isles.workers.trainer.training.memory_estimate import MemoryEstimate, Memor
 
 CPU_TOKENS: Final = 1024
 """Tokens per forward pass on a CPU, where large micro-batches mainly cost memory."""
-COPY_FRACTION: Final = 1 / 4
-"""A round takes a few fragments on the GPU, which is about this fraction of the trained weights."""
-COPY_BYTES_MAX: Final = 640 << 20
+ROUND_FRAGMENTS: Final = 5
+"""What a round takes on a GPU, in float32 copies of the largest fragment: its snapshot, and the temporaries."""
+ROUND_BYTES_MAX: Final = 640 << 20
 """Large fragments are computed in windows of 64 MiB, of which ten exist at a time."""
 SMALL_EVALUATOR_FRACTION: Final = 0.1
 """An evaluator that takes no more of a GPU always keeps its model there."""
@@ -183,9 +183,11 @@ class MemoryPlanner:
         """What a round takes on a GPU, if the anchor stays on the host."""
         return self._round_bytes if self._device.kind == "cuda" else 0
 
-    @property
+    @cached_property
     def _round_bytes(self) -> int:
-        return round(min(self._estimator.trained_bytes * COPY_FRACTION, COPY_BYTES_MAX))
+        sizes = [one.numel() for one in self._estimator.model.parameters() if one.requires_grad]
+        largest = max([sum(sizes) // STREAMED_FRAGMENTS, *sizes])
+        return min(ROUND_FRAGMENTS * VALUE_BYTES * largest, ROUND_BYTES_MAX)
 
     def allocator_limit(self, plan: MemoryPlan) -> int:
         """Return the bytes beyond which this worker would take the room of a neighbour; 0 if it should not be held."""
