@@ -16,7 +16,7 @@ from isles.ops.doctor.device import examine_device
 from isles.proto.observability.logs import ListLogger
 from isles.workers.learner.checkpoint import read_verified
 from isles.workers.learner.devices import pinned, room
-from isles.workers.learner.devices.host_copies import HostCopies
+from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.side_stream import SideStream
 from isles.workers.learner.tensors import windows
 from support.rounds import Worker, make_model
@@ -84,12 +84,25 @@ def test_the_anchor_takes_a_quarter_of_the_spare_memory_and_leaves_when_that_shr
     assert not room.has_room(device, size, is_held=True)
 
 
-def test_giving_the_room_back_frees_the_anchor_and_the_residuals(monkeypatch):
+def test_giving_the_room_back_frees_the_vectors_before_it_takes_any_memory(monkeypatch):
     monkeypatch.setattr(windows, "WINDOW_BLOCKS", 8)
     worker = warm_worker(True, torch.bfloat16)
     held, worker.has_room = torch.cuda.memory_allocated(), False
+    torch.cuda.reset_peak_memory_stats()
     worker.own.place()
+    assert torch.cuda.max_memory_allocated() <= held
     assert held - torch.cuda.memory_allocated() > 7.5 * NUM_VALUES
+
+
+def test_streamed_vectors_take_no_more_pinned_memory_round_after_round():
+    worker, used = warm_worker(False, torch.bfloat16, apply_rule="hybrid"), []
+    for _ in range(3):
+        worker.receive(0, [worker.update(0)])
+        worker.deltas.follow(0, is_own=False)
+        worker.round(0)
+        used.append((sum(worker.own._slabs._used), len(worker.own._pool._pinned)))
+    assert used[0][0] == 3 * 4 * NUM_VALUES  # the anchor, the residual and the rounding errors
+    assert used[2] == used[1]
 
 
 def test_vectors_that_were_placed_in_inference_mode_can_change_after_it():
@@ -127,6 +140,7 @@ def test_a_parcel_is_neither_read_nor_reused_before_the_device_has_finished(monk
     torch.cuda.synchronize()
     assert pool.reuse(1000) is parcel
     assert not pool.take(2 << 20).is_pinned
+    assert not pool.pin(pool.reuse(0)).is_pinned  # a pipeline stage may hold nothing of a fragment
 
 
 # -------------------------------------------------------------------------------------------------------------- streams
@@ -136,8 +150,8 @@ def test_a_parcel_is_neither_read_nor_reused_before_the_device_has_finished(monk
 def finding_races(emulator, monkeypatch):
     from support.emulated_gpu import races
 
-    def allocate(size, dtype=torch.uint8):
-        races.exempt(tensor := torch.empty(size, dtype=dtype, pin_memory=True))
+    def allocate(size):
+        races.exempt(tensor := torch.empty(size, dtype=torch.uint8, pin_memory=True))
         return tensor
 
     monkeypatch.setattr(pinned, "allocate_pinned", allocate)  # only parcels
@@ -262,7 +276,7 @@ def test_steps_with_rounds_wait_only_for_the_step_before(make_cluster, emulator,
 
 
 def test_a_checkpoint_reuses_its_pinned_memory():
-    memory, model = HostCopies(is_pinned=True), nn.Conv2d(3, 8, 5).to("cuda", memory_format=torch.channels_last)
+    memory, model = HostMemory(is_pinned=True), nn.Conv2d(3, 8, 5).to("cuda", memory_format=torch.channels_last)
     first = [memory.copy(one) for one in model.parameters()]
     memory.rewind()
     model.weight.data.add_(1)

@@ -66,7 +66,7 @@ class _Watch(TorchDispatchMode):
         if stream is not None:
             stream.seen[stream] += 1
         for tensor, is_write in used:
-            _use(operator, tensor.untyped_storage(), is_write, stream)
+            _use(operator, tensor, is_write, stream)
         if _num_waits() > num_waits:
             Stream.current.synchronize()
         return result
@@ -80,16 +80,20 @@ def _num_waits():
     return sum(count for name, count in library.load().counts().items() if name.startswith("sync "))
 
 
-def _use(operator, storage, is_write, stream):
+def _use(operator, tensor, is_write, stream):
     """Check and note a use on a stream, or by the host if that is None."""
-    if hasattr(storage, "is_exempt"):
+    if hasattr(storage := tensor.untyped_storage(), "is_exempt") or not tensor.numel():
         return
     uses = vars(storage).setdefault("uses", {}).setdefault(Stream.first, {})  # a cached tensor outlives the block
+    start = tensor.storage_offset() * tensor.element_size()
+    extent = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    stop = start + extent * tensor.element_size()
     seen = Stream.finished if stream is None else stream.seen | Stream.finished
-    if any((is_write or was_write) and count > seen[other] for (other, was_write), count in uses.items()):
-        raise RaceError(f"{operator} did not wait for another stream")
+    for (other, was_write, first, last), count in uses.items():
+        if (is_write or was_write) and first < stop and start < last and count > seen[other]:
+            raise RaceError(f"{operator} did not wait for another stream")
     if stream is not None:
-        uses[stream, is_write] = stream.seen[stream]
+        uses[stream, is_write, start, stop] = stream.seen[stream]
 
 
 def exempt(tensor):

@@ -37,9 +37,9 @@ def store(target: Tensor, values: Tensor) -> None:
 
 
 @torch.inference_mode(mode=False)
-def allocate_pinned(size: int, dtype: torch.dtype = torch.uint8) -> Tensor:
-    """Return a host vector. torch rounds its bytes up to a power of two, and never returns them to the system."""
-    return torch.empty(size, dtype=dtype, device=HOST, pin_memory=True)
+def allocate_pinned(size_bytes: int) -> Tensor:
+    """Return a vector of bytes. torch rounds its size up to a power of two, and never returns them to the system."""
+    return torch.empty(size_bytes, dtype=torch.uint8, device=HOST, pin_memory=True)
 
 
 def pinned_bytes(size_bytes: int) -> int:
@@ -107,7 +107,7 @@ class ParcelPool:
 
     def pin(self, parcel: Parcel) -> Parcel:
         """Return the content of a parcel from `reuse` in a pinned one, if there is room."""
-        if parcel.is_pinned or not (pinned := self.take(len(parcel.memory))).is_pinned:
+        if parcel.is_pinned or not len(parcel.memory) or not (pinned := self.take(len(parcel.memory))).is_pinned:
             return parcel
         pinned.memory[: len(parcel.memory)] = parcel.memory
         return pinned

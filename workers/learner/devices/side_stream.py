@@ -42,7 +42,8 @@ class SideStream:
     def running(self) -> Iterator[None]:
         """Queue the block's work on this stream, after all that the current stream has now."""
         self._stream.wait_stream(torch.cuda.current_stream(self._device))
-        with torch.cuda.stream(self._stream):
+        # Leaving `stream` alone would select the current device, perhaps an unused GPU 0, and create a context there.
+        with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
             yield
 
     def join(self) -> None:

@@ -10,7 +10,7 @@ from torch import nn
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.run.manifest import Manifest
-from isles.workers.learner.devices.host_copies import NEW_MEMORY, HostCopies
+from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.layout import Layout
 from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
@@ -75,7 +75,7 @@ class GroupFlatModel(FlatModel):
         return all(self._calls.ask(self._rank.is_finite, self.names(fragment)))
 
     def rounded(
-        self, fragment: int, memory: HostCopies = NEW_MEMORY
+        self, fragment: int, memory: HostMemory = NEW_MEMORY
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         lives, residuals = {}, {}
         for name in self.names(fragment):

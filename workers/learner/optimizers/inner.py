@@ -11,7 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
-from isles.workers.learner.devices.host_copies import NEW_MEMORY, HostCopies
+from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.optimizers.copies import OptimizerParamCopies
 from isles.workers.learner.optimizers.declared_settings import DECLARED, DeclaredSettings
 from isles.workers.learner.optimizers.state import save_state
@@ -96,7 +96,7 @@ class InnerOptimizers:
         """State key -> whether it holds parameter copies."""
         return {prefix + key: flag for prefix, one in self._copies.items() for key, flag in one.is_copy_by_key.items()}
 
-    def save(self, memory: HostCopies = NEW_MEMORY) -> dict[str, Any]:
+    def save(self, memory: HostMemory = NEW_MEMORY) -> dict[str, Any]:
         """Return a host copy of the state. Raises ConfigError if it cannot be checkpointed."""
         pairs = zip(self._optimizers, self.declared, strict=True)
         states = [save_state(one, memory) | {DECLARED: declared.groups} for one, declared in pairs]

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from isles.proto.errors import KEEP_LEDGER, ConfigError
-from isles.workers.learner.devices.host_copies import NEW_MEMORY, HostCopies
+from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.tensors.dtensors import is_dtensor
 from isles.workers.learner.tensors.inspection import has_memory
 
@@ -19,7 +19,7 @@ KIND: Final = "__isles_kind__"
 """Marks a dict that stands for a value that JSON and safetensors cannot hold."""
 
 
-def save_state(optimizer: Optimizer, memory: HostCopies = NEW_MEMORY) -> dict[str, Any]:
+def save_state(optimizer: Optimizer, memory: HostMemory = NEW_MEMORY) -> dict[str, Any]:
     """Return a copy of the state. Raises ConfigError if it holds a value that cannot be stored."""
     return dict(pack(optimizer.state_dict(), type(optimizer).__name__, memory))
 
@@ -100,7 +100,7 @@ def write_into(old: Any, new: Any, written: set[int]) -> Any:
     return old.copy_(new)
 
 
-def pack(value: Any, path: str, memory: HostCopies = NEW_MEMORY) -> Any:
+def pack(value: Any, path: str, memory: HostMemory = NEW_MEMORY) -> Any:
     """Return a storable copy of a part of the state. `path` names it in errors."""
     match value:
         case None | int() | float() | str() | np.generic():

@@ -26,7 +26,7 @@ from isles.proto.runtime.clock import Clock
 from isles.workers.learner.checkpoint import Checkpoint
 from isles.workers.learner.comm.queues import Discard, DropPayload, FetchVersion, Mailbox
 from isles.workers.learner.comm.thread import CommThread
-from isles.workers.learner.devices.host_copies import HostCopies
+from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.pinned import has_streams
 from isles.workers.learner.devices.timeline import timeline_of
 from isles.workers.learner.optimizers.inner import InnerOptimizers
@@ -102,7 +102,7 @@ class SyncExecutor:
         self._log = log
         self.deltas = DeltaBuffers(flat, machine.sync) if parts is None else DeviceDeltas(flat, machine.sync, parts)
         self.timeline = timeline_of(flat.device if parts is None else parts.own.device, clock)
-        self._memory = HostCopies(is_pinned=parts is not None and has_streams(parts.own.device))
+        self._memory = HostMemory(is_pinned=parts is not None and has_streams(parts.own.device))
         self.non_finite = NonFiniteWatch()
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
@@ -353,7 +353,7 @@ class SyncExecutor:
             self.dispatch_events()
         self._machine.hold_contributions(is_held=bool(self._encoding))
         self._memory.rewind()
-        deltas = {} if self._encoding else self.deltas.snapshots()
+        deltas = {} if self._encoding else self.deltas.snapshots(self._memory)
         if self._encoding or self.deltas.is_inconsistent:
             return None
         self.check_model()

@@ -29,6 +29,7 @@ from isles.proto.run.features import ABSOLUTE_BUFFERS
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.proto.run.record import SyncSettings
+from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
 from isles.workers.learner.sync.changing_buffers import ChangingBuffers
 from isles.workers.learner.sync.delta import PendingDelta, Replace
@@ -273,8 +274,8 @@ class DeltaBuffers:
     def _newest(self, fragment: int) -> tuple[int, torch.Tensor]:
         return self._deltas[fragment].version, self._deltas[fragment].anchor
 
-    def snapshots(self) -> dict[int, PendingDelta[torch.Tensor]]:
-        """Return fragment -> snapshot. The vectors are never modified afterwards."""
+    def snapshots(self, memory: HostMemory = NEW_MEMORY) -> dict[int, PendingDelta[torch.Tensor]]:
+        """Return fragment -> snapshot. Its vectors are never modified afterwards, or are copies in `memory`."""
         found = {}
         for fragment in self:
             with self._locks[fragment]:

@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 
 from isles.proto.codec.frame import Buffer
-from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import UnreachableError
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import SyncSettings
+from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.delta_buffers import UPDATES_MAX, DeltaBuffers, Taken
 from isles.workers.learner.sync.events import SubmitDelta
@@ -161,10 +161,10 @@ class DeviceDeltas(DeltaBuffers):
                 self._load(fragment, self._deltas[fragment].anchor, None)
         super().reset(fragment)
 
-    def snapshots(self) -> dict[int, PendingDelta[Tensor]]:
+    def snapshots(self, memory: HostMemory = NEW_MEMORY) -> dict[int, PendingDelta[Tensor]]:
         found = super().snapshots()
         for fragment in self._with_residual:
-            found[fragment].residual = self._residual(fragment)
+            found[fragment].residual = self._residual(fragment, memory)
         return found
 
     def _newest(self, fragment: int) -> tuple[int, Tensor]:
@@ -190,9 +190,9 @@ class DeviceDeltas(DeltaBuffers):
         self.parts.load(fragment, anchor, residual)
         (self._with_residual.discard if residual is None else self._with_residual.add)(fragment)
 
-    def _residual(self, fragment: int) -> Tensor | None:
+    def _residual(self, fragment: int, memory: HostMemory = NEW_MEMORY) -> Tensor | None:
         if fragment not in self._with_residual:
             return None
-        out = torch.empty(self._flat.num_values[fragment], dtype=torch.float32, device=HOST)
+        out = memory.empty([self._flat.num_values[fragment]], torch.float32)
         self.parts.read_residual(fragment, out)
         return out

@@ -24,7 +24,7 @@ from isles.proto.codec.registry import STEP_BLOCK_VALUES as BLOCK
 from isles.proto.codec.registry import StepCodec, packed_codec
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.codec.torch_levels import Blocks, compress, decompress, dequantise, quantise
-from isles.workers.learner.devices.host_copies import ALIGNMENT_BYTES
+from isles.workers.learner.devices.host_memory import ALIGNMENT_BYTES
 from isles.workers.learner.devices.pinned import Parcel
 from isles.workers.learner.tensors.windows import Piece, Window
 

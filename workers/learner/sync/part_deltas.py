@@ -29,7 +29,8 @@ from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.devices import room
 from isles.workers.learner.devices.fork_safety import keep_after_fork
-from isles.workers.learner.devices.pinned import Parcel, ParcelPool, allocate_pinned, fetch, has_streams, store
+from isles.workers.learner.devices.host_memory import HostMemory
+from isles.workers.learner.devices.pinned import Parcel, ParcelPool, fetch, has_streams, store
 from isles.workers.learner.devices.side_stream import SideStream
 from isles.workers.learner.devices.uploads import upload
 from isles.workers.learner.sync.delta import PendingDelta, Replace, Subtract
@@ -98,8 +99,10 @@ class PartDeltas:
         self._pool = ParcelPool(PARCEL_FRAGMENTS * 4 * max(largest, 1 << 16) if has_streams(device) else 0)
         self._received: list[dict[int, Received]] = [{} for _ in self._fragments]
         self._submitted: dict[int, Parcel] = {}
+        self._slabs = HostMemory(is_pinned=True)
+        self._pinned: HostMemory | None = None
         self._side: SideStream | None = None
-        """Exists while the vectors are in pinned memory."""
+        """Both are set while the vectors are streamed from the host."""
         keep_after_fork(self)
 
     # ---------------------------------------------------------------------------------------------------- other threads
@@ -211,7 +214,7 @@ class PartDeltas:
                 state.write(values)
         if anchor is not None and state.anchor is not None:
             store(state.anchor, anchor)
-        state.residual = None if delta.residual is None else self._keep(delta.residual, state.residual)
+        self._keep_residual(state, delta.residual)
 
     def drop(self, fragment: int, numbers: Sequence[int]) -> None:
         """Free received payloads that will not be followed."""
@@ -227,7 +230,7 @@ class PartDeltas:
         for state in self._states[fragment]:
             if state.window.is_owned or self.needs_all_anchors:
                 state.anchor = self._keep(_joined(state.window, anchor), state.anchor)
-            state.residual = None if residual is None else self._keep(_joined(state.window, residual), state.residual)
+            self._keep_residual(state, None if residual is None else _joined(state.window, residual))
 
     @_in_place
     def read_residual(self, fragment: int, name: str, out: Tensor) -> None:
@@ -252,19 +255,25 @@ class PartDeltas:
         if is_on_device == self.is_on_device and (is_on_device or self._side is not None):
             return
         self._join()
-        self.is_on_device, self._side = is_on_device, None if is_on_device else self._make_side_stream()
+        self.is_on_device, self._side = is_on_device, None
+        self._pinned = None if is_on_device else self._slabs
+        torch.cuda.empty_cache()  # a vector within a cached block would keep the next step from using that whole
         for state in states:
-            state.anchor, state.residual = (
-                one if one is None else self._keep(one) for one in (state.anchor, state.residual)
-            )
+            state.anchor, state.residual_memory = None if state.anchor is None else self._keep(state.anchor), None
+            self._keep_residual(state, state.residual)
         for slot in self._rounded:
             slot.rounding_residual = self._keep(slot.residual())
+        if is_on_device:
+            self._slabs.rewind()
+        else:
+            torch.cuda.empty_cache()
+            self._side = self._make_side_stream()
 
     def close(self) -> None:
         """Free the anchors and residuals. Idempotent."""
         self._side = None
         for state in (state for states in self._states for state in states):
-            state.anchor = state.residual = None
+            state.anchor = state.residual = state.residual_memory = None
 
     def _make_side_stream(self) -> SideStream:
         owned = [self.owned(fragment.fragment_id) for fragment in self._fragments]
@@ -275,12 +284,17 @@ class PartDeltas:
         if self._side is not None:
             self._side.join()
 
+    def _keep_residual(self, state: WindowState, residual: Tensor | None) -> None:
+        state.residual = None if residual is None else self._keep(residual, state.residual_memory)
+        if state.residual is not None or not (self.needs_all_anchors or self._pinned):  # a slab is never freed
+            state.residual_memory = state.residual
+
     def _keep(self, values: Tensor, old: Tensor | None = None) -> Tensor:
         """Return a copy where the vectors are kept, in the memory of `old` if there is one."""
         if old is not None:
             values = fetch(values, self.device)  # the write must follow the queued copies of `old`
-        elif self._side is not None:
-            old = allocate_pinned(values.numel(), torch.float32).view(values.shape)
+        elif self._pinned is not None:
+            old = self._pinned.empty(values.shape, torch.float32)
         else:
             old = torch.empty(values.shape, dtype=torch.float32, device=self.device if self.is_on_device else HOST)
         store(old, values)

@@ -28,6 +28,8 @@ class WindowState:
         self.anchor: Tensor | None = None
         self.residual: Tensor | None = None
         """Both as in `PendingDelta`, on the device or on the host. A replica may do without an anchor."""
+        self.residual_memory: Tensor | None = None
+        """Where the last residual was kept. Some rules have none between rounds."""
         self._slots = [slots[piece.place.name] for piece in window.pieces]
         self._device = device
         self._is_rounded = any(slot.is_rounded for slot in self._slots)

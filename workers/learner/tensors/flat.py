@@ -12,7 +12,7 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.rules.sizing import FRAGMENT_VALUES
 from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.workers.learner import private_names
-from isles.workers.learner.devices.host_copies import NEW_MEMORY, HostCopies
+from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, allows_threads
 from isles.workers.learner.tensors.slots import (
     Parts,
@@ -161,7 +161,7 @@ class FlatModel:
 
     @torch.no_grad()
     def rounded(
-        self, fragment: int, memory: HostCopies = NEW_MEMORY
+        self, fragment: int, memory: HostMemory = NEW_MEMORY
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         """Return a fragment's non-float32 live tensors and its rounding residuals.
 

@@ -1,4 +1,4 @@
-"""Copy a checkpoint's tensors to the host, into pinned memory that each checkpoint reuses."""
+"""Cut host tensors from slabs of pinned memory, for checkpoints and for vectors that a GPU has no room for."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ GROWTH: Final = 8
 """A new slab is at least the others over this, so that there are few, and little of the last one is unused."""
 
 
-class HostCopies:
-    """Hands out host memory for one checkpoint at a time. A GPU fills pinned memory ten times as fast as new memory.
+class HostMemory:
+    """Hands out host tensors. A GPU fills pinned memory ten times as fast as new memory.
 
     Pinned memory is kept for good, so it never takes more than it leaves free. Without `is_pinned`, none is used.
     """
@@ -33,7 +33,7 @@ class HostCopies:
         keep_after_fork(self)
 
     def rewind(self) -> None:
-        """Begin the next checkpoint, which overwrites the last one's tensors."""
+        """Hand the same memory out again. The earlier tensors must be out of use."""
         self._used = [0] * len(self._slabs)
 
     def empty(self, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -64,4 +64,4 @@ class HostCopies:
         return len(self._slabs) - 1
 
 
-NEW_MEMORY: Final = HostCopies(is_pinned=False)
+NEW_MEMORY: Final = HostMemory(is_pinned=False)
