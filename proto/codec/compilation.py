@@ -45,6 +45,11 @@ def inner[Function: Callable[..., Any]](function: Function) -> Function:
     return cast("Function", _jit(no_cpython_wrapper=True, forceinline=True)(function))
 
 
+def shared[Function: Callable[..., Any]](function: Function) -> Function:
+    """Compile like `inner`, but only once for a kernel that calls it from several places."""
+    return cast("Function", _jit(no_cpython_wrapper=True)(function))
+
+
 def _define_prefetch(_typing: Any, _address: Any) -> Any:
     def emit(_context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
         word, pointer = ir.IntType(32), ir.IntType(8).as_pointer()

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain, pairwise
 from typing import Final, NamedTuple
@@ -45,8 +45,6 @@ NORM_MAX: Final = 2.0**100
 SINGULAR_MIN: Final = 0.05
 ITERATIONS: Final = 4
 """Brings the singular values from SINGULAR_MIN of their bound to within 8 % of it. Smaller ones grow by at most 29."""
-
-RoundBlocks = Callable[[Vector, slice, Sequence[slice]], list[tuple[LeftFactor, float]]]
 
 
 class Levelling(NamedTuple):
@@ -84,10 +82,10 @@ def _round_blocks(band: Vector, rows: slice, columns: Sequence[slice]) -> list[t
     return found
 
 
-def find_levelling(band: Vector, round_blocks: RoundBlocks = _round_blocks) -> Levelling | None:
+def find_levelling(band: Vector) -> Levelling | None:
     """Find the leading directions by subspace iteration. Return None if the band is zero, extreme or not finite."""
     rows, columns = even_spans(len(band), BLOCK_ROWS), tile_columns(band)
-    measured = run_tiles([partial(round_blocks, band, span, columns) for span in rows], band.size)
+    measured = run_tiles([partial(_round_blocks, band, span, columns) for span in rows], band.size)
     squares = 0.0
     for _, block_squares in chain.from_iterable(measured):
         squares += block_squares  # the built-in sum compensates, and would change the stored results
@@ -99,7 +97,7 @@ def find_levelling(band: Vector, round_blocks: RoundBlocks = _round_blocks) -> L
     blocks = [[block._replace(unit=block.unit / norm) for block, _ in row] for row in measured]
     transposed = [[block.transposed for block in column] for column in zip(*blocks, strict=True)]
 
-    left = orthonormal(_times(blocks, _signs(band.shape[1]), columns))
+    left = orthonormal(_times(blocks, signs(band.shape[1]), columns))
     right = orthonormal(_times(transposed, left, rows))
     leading = _times(blocks, right, columns)
     rest = max(0.0, 1 - sum_of_squares(leading.reshape(-1), np.float64))
@@ -175,7 +173,7 @@ def _sum(terms: Iterator[Vector]) -> Vector:
     return total
 
 
-def _signs(num_rows: int) -> Matrix:
+def signs(num_rows: int) -> Matrix:
     """Return [num_rows, LEADING] pseudo-random signs. Unlike NumPy's generators, a hash never changes."""
     stream = np.frombuffer(hashlib.shake_128(b"isles").digest(num_rows * LEADING), np.uint8)
     return np.where(stream < 128, -1.0, 1.0).reshape(num_rows, LEADING)
