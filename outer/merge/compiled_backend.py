@@ -11,10 +11,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from isles.outer.merge.compiled_nesterov import finish_version
-from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta, rescaled, tensor_norms
+from isles.outer.merge.compiled_nesterov import check_size, finish_version
+from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta, add_multiple, rescaled, tensor_norms
 from isles.outer.merge.decay import find_decay, remove_decay
 from isles.outer.merge.interface import Merge, Screening, Unreadable
+from isles.outer.merge.kernels import remove_from_rows
 from isles.outer.merge.nesterov import FragmentState, NewVersion, Vector, outer_gradient
 from isles.outer.merge.numpy_backend import DeltaDecoder, NumpyBackend
 from isles.outer.merge.vector_pool import VectorPool
@@ -92,12 +93,14 @@ class CompiledMerge:
         return None
 
     def finish(self, start: FragmentState, update: bytes | None = None) -> NewVersion | str:
+        check_size(start, self._slices[-1].stop)
         self._flush()
         self._pool.give_back(*self._decoder.take_memory())
         total, rescales = self._sum.unscaled_result()
         contained, decay = find_decay(self._sum, start.parameters, self._recipe, self._slices, tensor_norms)
         if contained or self._recipe.merge_rule == WHITENED or ADAPTIVE_WHITENING in self._recipe.features:
-            total = remove_decay(rescaled(total, rescales), start.parameters, contained, self._slices)
+            total = rescaled(total, rescales)
+            remove_decay(total, start.parameters, contained, self._slices, remove_from_rows, add_multiple)
             adapt = partial(adapt_bands, pool=self._pool)
             total = outer_gradient(total, self._sum.agreements, start, self._recipe, self._slices, adapt)
             rescales = dict.fromkeys(rescales, 1.0)

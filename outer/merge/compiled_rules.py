@@ -12,7 +12,8 @@ from functools import partial
 
 import numpy as np
 
-from isles.outer.merge import rules
+from isles.outer.merge import decay, rules
+from isles.outer.merge import kernels as outer_kernels
 from isles.proto.codec import kernels
 from isles.proto.codec.chunks import Vector, spans
 from isles.proto.codec.compiled_codec import Levels, accumulate
@@ -94,6 +95,14 @@ def rescaled(total: Vector, factors: Mapping[Range, float]) -> Vector:
     return total
 
 
+def add_multiple(values: Vector, weights: Vector, factor: float) -> None:
+    """Compute `decay.add_multiple`."""
+    if rules.fits_float32(factor):
+        outer_kernels.add_multiple(values, weights, np.float32(factor))
+    else:
+        decay.add_multiple(values, weights, factor)
+
+
 def tensor_norms(vector: Vector, tensors: Sequence[Range]) -> dict[Range, float]:
     """Return `fixed_order_norm` of each range of a vector."""
     return _norms(
@@ -121,10 +130,8 @@ def _norms(
     found = iter(run_all(partial(chunk_sums, *piece) for tensor in tensors for piece in pieces(*tensor)))
     norms = {}
     for tensor in tensors:
-        lanes = np.zeros(LANES)
-        for _ in pieces(*tensor):
-            lanes = np.vstack([lanes, next(found)]).sum(axis=0)  # adds one row after the other
-        total = float(lanes.cumsum()[-1])
+        sums = np.concatenate([np.zeros((1, LANES)), *(next(found) for _ in pieces(*tensor))])
+        total = float(sums.sum(axis=0).cumsum()[-1])  # along the slow axis, numpy adds one row after the other
         if rules.FLOAT32_SAFE_MIN <= total <= rules.FLOAT32_SAFE_MAX:
             norms[tensor] = math.sqrt(total)
         elif any(read(*piece).any() for piece in pieces(*tensor)):

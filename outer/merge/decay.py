@@ -42,6 +42,8 @@ SLIGHT_MAX: Final = 0.04
 SAMPLE_VALUES: Final = 64
 """A row is judged by a strided sample of this many values, or up to twice as many."""
 Norms = Callable[[Vector, Sequence[Range]], Mapping[Range, float]]
+Pass = Callable[[Vector, Vector, float], None]
+"""Changes values by a multiple of their parameters. The compiled backend has faster ones with the same bits."""
 
 
 class Contained(NamedTuple):
@@ -76,16 +78,37 @@ def find_decay(
     return contained, applied
 
 
+def _remove_from_rows(all_values: Vector, all_weights: Vector, share: float) -> None:
+    for top, bottom in spans(len(all_values), math.ceil(CHUNK_VALUES / all_values.shape[1])):
+        values, weights = all_values[top:bottom], all_weights[top:bottom]
+        has_moved, stride = values != 0, max(1, values.shape[1] // SAMPLE_VALUES)
+        squares = np.square(weights[:, ::stride])
+        whole, moved = row_sums(squares), row_sums(squares * has_moved[:, ::stride])
+        keeps_zeros = 2 * moved > whole
+        has_moved[~keeps_zeros] = True
+        removed = weights * np.where(keeps_zeros, share * whole / moved, share).astype(np.float32)[:, None]
+        removed *= has_moved
+        values -= removed
+
+
+def add_multiple(values: Vector, weights: Vector, factor: float) -> None:
+    add_scaled(values, [weights], [factor], is_first=False)
+
+
 def remove_decay(
-    merged: Vector, parameters: Vector, contained: Mapping[Range, Contained], slices: Sequence[TensorSlice]
+    merged: Vector,
+    parameters: Vector,
+    contained: Mapping[Range, Contained],
+    slices: Sequence[TensorSlice],
+    remove_from_rows: Pass = _remove_from_rows,
+    add: Pass = add_multiple,
 ) -> Vector:
     """Subtract the decay that a merge's result contains, in place and on all cores."""
 
     def task(first: int, last: int, width: int, share: float) -> None:
         values, weights = (vector[first:last].reshape(-1, width) for vector in (merged, parameters))
-        for top, bottom in spans(len(values), math.ceil(CHUNK_VALUES / width)):
-            with np.errstate(all="ignore"):  # the outer step reports non-finite values
-                _remove_from_rows(values[top:bottom], weights[top:bottom], share)
+        with np.errstate(all="ignore"):  # the outer step reports non-finite values
+            remove_from_rows(values, weights, share)
 
     tasks = []
     for one in slices:
@@ -96,26 +119,15 @@ def remove_decay(
             tasks += [partial(task, one.start + first, one.start + last, width, share) for first, last in pieces]
     run_all(tasks)
     others = {tensor: one.share for tensor, one in contained.items() if not one.is_slight}
-    return subtract_shares(merged, parameters, others)
+    return subtract_shares(merged, parameters, others, add)
 
 
-def _remove_from_rows(values: Vector, weights: Vector, share: float) -> None:
-    has_moved, stride = values != 0, max(1, values.shape[1] // SAMPLE_VALUES)
-    squares = np.square(weights[:, ::stride])
-    whole, moved = row_sums(squares), row_sums(squares * has_moved[:, ::stride])
-    keeps_zeros = 2 * moved > whole
-    has_moved[~keeps_zeros] = True
-    removed = weights * np.where(keeps_zeros, share * whole / moved, share).astype(np.float32)[:, None]
-    removed *= has_moved
-    values -= removed
-
-
-def subtract_shares(vector: Vector, parameters: Vector, shares: Shares) -> Vector:
+def subtract_shares(vector: Vector, parameters: Vector, shares: Shares, add: Pass = add_multiple) -> Vector:
     """Subtract a multiple of each tensor's parameters from `vector`, in place and on all cores."""
 
     def task(first: int, last: int, share: float) -> None:
         with np.errstate(over="ignore", invalid="ignore"):  # the outer step reports non-finite values
-            add_scaled(vector[first:last], [parameters[first:last]], [-share], is_first=False)
+            add(vector[first:last], parameters[first:last], -share)
 
     run_all(
         partial(task, start + first, start + last, share)

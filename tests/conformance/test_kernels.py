@@ -12,7 +12,9 @@ ROOT = Path(__file__).resolve().parents[2]
 COMPARISONS = [
     "tests/unit/proto/codec/test_compiled.py",
     "tests/unit/outer/merge/test_compiled_backend.py",
+    "tests/unit/outer/merge/test_kernels.py",
     "tests/unit/outer/merge/whitening/test_compiled.py::test_any_fragment_has_the_bits_of_numpy",
+    "tests/unit/outer/merge/whitening/test_matmul.py",
 ]
 PRELUDE = """
 import os, sys, numpy as np
