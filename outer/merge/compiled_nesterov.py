@@ -86,7 +86,8 @@ def _take_step(
     wanted: Vector,
 ) -> bool:
     """Write the new `momentum` and the target change `wanted`. Return whether they are finite."""
-    absent = np.full(min(TASK_VALUES, total.size), -0.0, np.float32)  # adding -0 changes no bit
+    is_complete = state.momentum is not None and state.remainder is not None
+    absent = np.full(0 if is_complete else min(TASK_VALUES, total.size), -0.0, np.float32)  # adding -0 changes no bit
 
     def task(first: int, last: int, rescale: float) -> bool:
         span, size = slice(first, last), last - first

@@ -7,9 +7,8 @@ being whitened.
 from __future__ import annotations
 
 import math
-import queue
 from collections.abc import Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import accumulate
 from typing import Final
 
@@ -23,6 +22,8 @@ from isles.proto.codec.chunks import Vector
 
 _WORKSPACE_PER_VALUE: Final = 1.25
 """Floats of a tile's workspace per value: the whitened value, and a byte that says whether the delta is zero."""
+_signs: Final = lru_cache(maxsize=16)(wide.signs)
+"""A model has few widths."""
 
 
 def adapt_bands(views: Sequence[GradientView], num_values: int, pool: VectorPool) -> None:
@@ -37,17 +38,15 @@ def adapt_bands(views: Sequence[GradientView], num_values: int, pool: VectorPool
         for columns in band.columns
     ]
     size = math.ceil(_WORKSPACE_PER_VALUE * max(band.largest_tile for band in bands))
-    free: queue.LifoQueue[Vector] = queue.LifoQueue()  # the last one returned is the next one lent, so few are touched
-    for number in reversed(range(scratch.size // size)):
-        free.put(scratch[number * size : (number + 1) * size])
+    free = list(scratch[: scratch.size // size * size].reshape(-1, size))
 
     def run(adapt_tile: partial[None]) -> None:
         try:
-            workspace = free.get_nowait()
-        except queue.Empty:
+            workspace = free.pop()  # the last one returned is the next one lent, so few are touched
+        except IndexError:
             workspace = np.empty(size, np.float32)
         adapt_tile(workspace)
-        free.put(workspace)
+        free.append(workspace)
 
     run_tiles([partial(run, tile) for tile in tiles], num_values)
     pool.give_back(scratch)
@@ -65,7 +64,7 @@ class _Band:
         self._momentum = None if momentum is None else _strided(momentum)[0]
 
     def find_levelling(self, scratch: Vector, start: int) -> kernels.Levelling:
-        signs, store = wide.signs(self._values.shape[1]), scratch.view(np.int8)[start:]
+        signs, store = _signs(self._values.shape[1]), scratch.view(np.int8)[start:]
         return kernels.find_levelling(self._band, self._rows, _edges(self.columns), signs, store)
 
     def adapt_tile(self, levelling: kernels.Levelling, columns: slice, workspace: Vector) -> None:
