@@ -227,7 +227,7 @@ def make_plan(shrink: int, step_seconds: float) -> PlanSettings:
         parameters=size.num_values,
         largest_fragment=size.largest_values,
         num_fragments=count,
-        rates=rates.model_copy(update={"blocking": rates.blocking + rates.learner}),
+        rates=rates.on_cpu,
         sites=len(SITES),
         step_seconds=step_seconds,
         up_gbit=LINK_GBIT,

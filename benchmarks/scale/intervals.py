@@ -76,7 +76,7 @@ class VirtualRun:
             sites=4,
             step_seconds=model.step_seconds,
             cores_per_outer=32,
-            rates=Rates(commit=0.0),  # the clock has no messages or writes
+            rates=Rates(commit=0.0, serial_share=0.0),  # the clock has no messages, writes or GIL
         )
         self.interval, self._codec = INTERVAL_MIN, CODECS[0]
         self.longest_interval = self.interval

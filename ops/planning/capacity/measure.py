@@ -17,7 +17,9 @@ from isles.outer.merge.interface import PARTS
 from isles.outer.merge.vector_pool import VectorPool
 from isles.proto.codec import add_decoded, decode
 from isles.proto.codec.dispatch import encode_contribution
+from isles.proto.codec.frame import pack, unpack
 from isles.proto.codec.parallel import vector_digest
+from isles.proto.codec.registry import codec_named
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
 from isles.proto.rules.automatic import AUTOMATIC, WHITENED
 from isles.proto.run.features import merge_features
@@ -71,6 +73,12 @@ class _Fragment:
             values += self._anchor
             vector_digest(values)
             add_decoded(payload, np.subtract(self._anchor, values, out=values), sign=-1)
+        header, levels = unpack(payload, num_values=values.size)
+        with self._timing("beside a GPU"):
+            digest_of(pack(codec_named(header.codec), num_values=values.size, scale_exponent=0, raw=levels))
+            add_decoded(update, values)
+            vector_digest(values)
+            values.view(np.int32).sum(dtype=np.int32)  # the checksum that the device can compute too
 
     def _merge(self, payload: bytes, blob: BlobRef, rule: str) -> bytes:
         sync, ids = self._sync, [ContributionId(f"site-{n}", 0, "ab" * 8, 1) for n in range(NUM_CONTRIBUTIONS)]
@@ -117,7 +125,8 @@ def measure_rates(fragment_values: int, sync: SyncSettings) -> Rates:
         version=PROCESS_FACTOR * seconds[WHITENED],
         unwhitened_version=PROCESS_FACTOR * seconds["rda"],
         checkpoint=seconds["checkpoint"],
-        learner=seconds["send"] + seconds["receive"],
+        learner=seconds["beside a GPU"],
+        cpu_learner=seconds["send"] + seconds["receive"],
         load=seconds["load"],
         is_local=True,
     )

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.rollback_points import NUM_POINTS, SPACE_SHARE
 from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_BITS, Direction, PlanSettings
-from isles.outer.rounds.load import CORES_PER_MERGE, unhindered_merges
+from isles.outer.rounds.load import CORES_PER_MERGE
 from isles.proto.rules.sizing import CHECKPOINT_VERSIONS_MIN, REPLAY_SECONDS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
 from isles.proto.runtime.quantities import bytes_text
 
@@ -204,7 +204,8 @@ def needs(settings: PlanSettings) -> Requirements:
     size, rates = settings.size, settings.rates
     billions_per_second = settings.parameters / GIGA / settings.interval_seconds
     merging = settings.sites * rates.contribution + rates.version + rates.checkpoint / versions_per_checkpoint(settings)
-    num_outers = max(1, math.ceil(merging * billions_per_second / settings.cores_per_outer / settings.utilisation_max))
+    usable_cores = settings.utilisation_max * rates.outer_speed_up(settings.cores_per_outer)
+    num_outers = max(1, math.ceil(merging * billions_per_second / usable_cores))
     num_behind = (versions_per_checkpoint(settings) - 1) / 2
     return Requirements(
         interval_steps=max(1, interval),
@@ -241,9 +242,9 @@ def merge_seconds(settings: PlanSettings, *, is_whitened: bool = True) -> float:
 
 def _outer_seconds(settings: PlanSettings, rate: float) -> float:
     """Return the wall time of work on every fragment that takes `rate` CPU seconds per 10^9 values."""
-    num_lanes = settings.outers * unhindered_merges(settings.cores_per_outer)
-    num_values = max(settings.size.largest_values, settings.parameters / num_lanes)
-    return rate * num_values / GIGA / min(settings.cores_per_outer, CORES_PER_MERGE)
+    cores, speed_up = settings.cores_per_outer, settings.rates.outer_speed_up
+    largest = settings.size.largest_values / speed_up(min(cores, CORES_PER_MERGE))
+    return rate * max(largest, settings.parameters / settings.outers / speed_up(cores)) / GIGA
 
 
 def join_seconds(settings: PlanSettings, num_versions: float) -> float:

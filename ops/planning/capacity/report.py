@@ -155,7 +155,7 @@ def _duration_table(settings: PlanSettings) -> Table:
 
 
 def _pause_lines(settings: PlanSettings) -> list[str]:
-    """Say if the assumed pause of a GPU lengthens H, and give H without it."""
+    """Say if the pause of a GPU lengthens H, and give H without it."""
     if settings.rates.is_local and settings.rates.blocking > settings.rates.learner:  # a CPU's, which was measured
         return []
     unpaused = settings.model_copy(update={"rates": settings.rates.model_copy(update={"blocking": 0.0})})
@@ -165,7 +165,7 @@ def _pause_lines(settings: PlanSettings) -> list[str]:
     intervals = ", ".join(f"{interval} {stage}" for interval, stage in zip(without, STAGES, strict=True))
     pause = f"{settings.rates.blocking:g} s per billion parameters"
     return [
-        f"This H assumes that a GPU pauses for {pause} in each interval, which has not been measured.",
+        f"This H assumes that your GPU pauses for {pause} in each interval.",
         f"Without that pause, H is {intervals}.",
     ]
 

@@ -30,30 +30,51 @@ _Bits = Annotated[float, Field(ge=0, le=64, allow_inf_nan=False)]
 
 
 class Rates(BaseModel):
-    """CPU seconds per 10^9 values. The defaults are for a two-core EPYC VM; see `benchmarks/scale/README.md`."""
+    """Seconds per 10^9 values, on one core or GPU. `benchmarks/scale/README.md` has the source of each default."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     contribution: float = 1.0
     """The outer screens and adds one contribution."""
-    version: float = 31.0
+    version: float = 26.0
     """The outer whitens, steps, encodes and hashes a version."""
     unwhitened_version: float = 9.4
     """The same without whitening."""
     checkpoint: float = 41.0
     """The outer encodes its state."""
-    learner: float = 8.4
-    """A learner encodes a contribution and receives a version."""
-    load: float = 10.0
-    """A learner or an outer checks and decodes one part of a checkpoint."""
-    blocking: float = 1.0
-    """Training waits for a snapshot and for applying a version. Assumed: two copies between GPU and host at 8 GB/s."""
     commit: float = 0.01
     """For each fragment, whatever its size: the messages and synced writes of a version, in seconds."""
-    submit: float = 0.002
-    """The same for a learner's contribution."""
+    serial_share: float = 0.04
+    """The share of an outer's CPU time that holds the GIL, and that further cores therefore do not shorten."""
+    load: float = 10.0
+    """A learner or an outer checks and decodes one part of a checkpoint."""
+
+    blocking: float = 0.05
+    """Training waits while a learner's GPU subtracts, quantises and applies."""
+    submit: float = 0.0006
+    """The same for each fragment, whatever its size, in seconds."""
+    learner: float = 3.8
+    """Meanwhile its host compresses the contribution, and decodes, adds and checks the version."""
+
+    cpu_learner: float = 8.4
+    """A learner on a CPU encodes a contribution and receives a version, which takes its time from the steps."""
+    cpu_copies: float = 1.0
+    """It also takes a snapshot and applies the version."""
+    cpu_submit: float = 0.002
+    """Its time for each fragment, in seconds."""
+
     is_local: bool = False
-    """Whether they were measured on this machine."""
+    """Whether those that `isles plan --measure` times are of this machine."""
+
+    @property
+    def on_cpu(self) -> Rates:
+        """The rates of learners that train on a CPU."""
+        own = {"blocking": self.cpu_copies + self.cpu_learner, "submit": self.cpu_submit, "learner": self.cpu_learner}
+        return self.model_copy(update=own)
+
+    def outer_speed_up(self, num_cores: int) -> float:
+        """Return how many times as fast an outer is on these cores as on one, by Amdahl's law."""
+        return num_cores / (1 + self.serial_share * (num_cores - 1))
 
 
 class PlanSettings(BaseModel):
@@ -146,6 +167,7 @@ class PlanSettings(BaseModel):
     def slow_case(self) -> PlanSettings:
         """The same plan at the slow end of its range."""
         rates = {name: SLOWDOWN * value for name, value in self.rates if isinstance(value, float)}
+        del rates["serial_share"]
         return self.model_copy(update={"rates": self.rates.model_copy(update=rates)})
 
     @property

@@ -124,9 +124,7 @@ def fleet_of_trial(settings: PlanSettings, found: Sequence[Measurement], num_cor
 
 def with_trial(settings: PlanSettings, report: TrialReport) -> PlanSettings:
     """Fill in the model and the sync settings of the run that a worker would have started."""
-    rates = settings.rates
-    if report.is_on_cpu:  # the coding then takes its time from the steps
-        rates = rates.model_copy(update={"blocking": rates.blocking + rates.learner})
+    rates = settings.rates.on_cpu if report.is_on_cpu else settings.rates
     sync = {name: value for name, value in vars(report.sync).items() if name in PlanSettings.model_fields}
     same = report.model_dump(
         include={"num_fragments", "learning_rate", "rate_limit", "features", "min_rounds", "bandwidth_mbit"}

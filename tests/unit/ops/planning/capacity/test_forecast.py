@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.planning.capacity.forecast import duration, forecast
-from isles.ops.planning.capacity.model import join_seconds, restart_seconds, site_gbit
+from isles.ops.planning.capacity.forecast import duration, forecast, site_costs
+from isles.ops.planning.capacity.model import join_seconds, merge_seconds, restart_seconds, site_gbit
 from isles.ops.planning.capacity.report import render
-from isles.ops.planning.capacity.settings import PlanSettings
+from isles.ops.planning.capacity.settings import PlanSettings, Rates
 
 RATES = {"contribution": 1, "version": 40, "learner": 8, "load": 4, "blocking": 0, "commit": 0, "submit": 0}
 
@@ -103,3 +103,15 @@ def test_the_plan_agrees_with_the_rounds_and_the_delay_of_a_real_run():
     sizes = {"parameters": real["parameters"], "num_fragments": real["fragments"], "sites": 4}
     found = duration(PlanSettings(**sizes, **links, step_seconds=0.1, days=450 / 86_400))
     assert (found.rounds, found.delay_seconds) == pytest.approx((real["rounds"], real["round_seconds"]), rel=0.2)
+
+
+@pytest.mark.parametrize(("cores", "largest", "seconds"), [(1, 0, 48), (6, 0, 12), (16, 0, 7.5), (16, 5 * 10**8, 7.8)])
+def test_the_serial_share_and_the_largest_fragment_limit_an_outer(cores, largest, seconds):
+    settings = plan(cores_per_outer=cores, largest_fragment=largest, rates=RATES | {"serial_share": 0.1})
+    assert merge_seconds(settings) == pytest.approx(seconds)
+
+
+def test_a_cpu_pauses_for_its_coding_but_a_gpu_only_for_its_arithmetic():
+    rates = Rates(blocking=0.05, submit=0.001, cpu_learner=8, cpu_copies=1, cpu_submit=0.002)
+    pauses = [site_costs(plan(rates=one, num_fragments=10), "step1.5").cycle_seconds for one in (rates, rates.on_cpu)]
+    assert pauses == pytest.approx([0.06, 9.02])
