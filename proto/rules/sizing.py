@@ -53,6 +53,10 @@ REPLAY_SECONDS_MIN: Final = 30.0
 """A replay of all fragments that is shorter than this is not worth more frequent checkpoints."""
 BUFFERED_BYTES: Final = 256 << 20
 """Downloads that a learner or an outer holds in memory."""
+ROUND_FRAGMENTS: Final = 5
+"""What a round takes on a GPU, in float32 copies of the largest fragment: its snapshot, and the temporaries."""
+ROUND_BYTES_MAX: Final = 640 << 20
+"""A large fragment is computed in windows of 64 MiB, of which ten exist at a time."""
 
 MEASURED_BITS: Final[dict[str, float]] = {"fp32": 27.1, "bf16": 11.0, "int8": 7.67, "int4": 3.55}
 """Codec -> bits per Gaussian value, including zstd."""
@@ -76,6 +80,11 @@ def bits_of(codec: str) -> float:
 def blob_bytes_bound(num_values: int) -> int:
     """Return an upper bound on any payload of a fragment: float32, zstd's worst case, the header and padding."""
     return VALUE_BYTES * num_values + num_values // 64 + 1024
+
+
+def round_device_bytes(largest_values: int) -> int:
+    """Return the GPU memory that a worker's rounds need. The anchor takes more only where there is ample room."""
+    return min(ROUND_FRAGMENTS * VALUE_BYTES * largest_values, ROUND_BYTES_MAX)
 
 
 def concurrent_merges(num_cores: int) -> int:

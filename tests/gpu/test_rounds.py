@@ -3,6 +3,8 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,14 +13,17 @@ from torch import nn
 from unit.workers.learner.sync.test_device_deltas import *  # noqa: F403 - they run here too
 from unit.workers.learner.sync.test_device_deltas import MIXED, RULES, act_at_random
 
-from isles import Budget, Learner
+from isles import Budget, Learner, SyncSettings
 from isles.ops.doctor.device import examine_device
 from isles.proto.observability.logs import ListLogger
+from isles.proto.run.manifest import Manifest
 from isles.workers.learner.checkpoint import read_verified
 from isles.workers.learner.devices import pinned, room
 from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.side_stream import SideStream
+from isles.workers.learner.session.trial_round import time_round
 from isles.workers.learner.tensors import windows
+from isles.workers.learner.tensors.inspection import describe
 from support.rounds import Worker, make_model
 
 MATRICES = [(256, 240)] * 8
@@ -256,8 +261,8 @@ def test_steps_with_rounds_wait_only_for_the_step_before(make_cluster, emulator,
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     run = {"sync": cluster.sync, "budget": Budget(tokens=1000), "connect": cluster.transport.connect}
 
-    def steps(count):
-        for _ in range(count):
+    def steps(number):
+        for _ in range(number):
             sum(one.square().sum() for one in model).backward()
             optimizer.step()
             learner.step(tokens=1)
@@ -273,6 +278,16 @@ def test_steps_with_rounds_wait_only_for_the_step_before(make_cluster, emulator,
     assert counts["sync"] == 0
     assert counts["bytes download"] < 2 * 0.36 * NUM_VALUES
     assert waits == [False] * 8
+
+
+@pytest.mark.parametrize("share", [0.25, 0.0], ids=["on the GPU", "streamed"])
+def test_the_plan_times_a_round_and_changes_no_weight(monkeypatch, share):
+    monkeypatch.setattr(room, "SPARE_SHARE_MAX", share)
+    tensors, clock = describe(model := make_model("cuda", MIXED[:2], MATRICES)), SimpleNamespace(now=count().__next__)
+    manifest, before = Manifest.build(tensors.specs, tensors.aliases, 4), [one.clone() for one in model]
+    assert time_round(tensors, manifest, SyncSettings(), clock) == 4 / NUM_VALUES
+    assert all(map(torch.equal, model, before, strict=True))
+    assert time_round(describe(model.cpu()), manifest, SyncSettings(), clock) is None
 
 
 def test_a_checkpoint_reuses_its_pinned_memory():

@@ -23,7 +23,14 @@ from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.rollback_points import NUM_POINTS, SPACE_SHARE
 from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_BITS, Direction, PlanSettings
 from isles.outer.rounds.load import CORES_PER_MERGE
-from isles.proto.rules.sizing import CHECKPOINT_VERSIONS_MIN, REPLAY_SECONDS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
+from isles.proto.rules.sizing import (
+    CHECKPOINT_VERSIONS_MIN,
+    REPLAY_SECONDS_MIN,
+    STATE_PARTS,
+    VALUE_BYTES,
+    bits_of,
+    round_device_bytes,
+)
 from isles.proto.runtime.quantities import bytes_text
 
 GIGA = 1e9
@@ -217,7 +224,7 @@ def needs(settings: PlanSettings) -> Requirements:
         learner_cores=rates.learner * billions_per_second,
         broker_gbit=sum(load.gbit for load in (*loads(settings)[2:], *outer_loads(settings))),
         state_cache_bytes=size.outer_scratch_bytes(0, min(num_outers, settings.num_fragments)),
-        device_bytes=2 * VALUE_BYTES * size.largest_values,
+        device_bytes=round_device_bytes(size.largest_values),
         learner_checkpoint_bytes=LEARNER_CHECKPOINT_BYTES[settings.dtype] * settings.parameters,
         join_seconds=join_seconds(settings, num_behind),
         restart_seconds=restart_seconds(settings, num_behind),

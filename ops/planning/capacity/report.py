@@ -163,7 +163,7 @@ def _pause_lines(settings: PlanSettings) -> list[str]:
     if without == [forecast(settings, progress).interval_steps for progress in STAGES.values()]:
         return []
     intervals = ", ".join(f"{interval} {stage}" for interval, stage in zip(without, STAGES, strict=True))
-    pause = f"{settings.rates.blocking:g} s per billion parameters"
+    pause = f"{settings.rates.blocking:.2g} s per billion parameters"
     return [
         f"This H assumes that your GPU pauses for {pause} in each interval.",
         f"Without that pause, H is {intervals}.",

@@ -125,6 +125,8 @@ def fleet_of_trial(settings: PlanSettings, found: Sequence[Measurement], num_cor
 def with_trial(settings: PlanSettings, report: TrialReport) -> PlanSettings:
     """Fill in the model and the sync settings of the run that a worker would have started."""
     rates = settings.rates.on_cpu if report.is_on_cpu else settings.rates
+    if report.pause_seconds is not None:  # which includes the cost of each fragment
+        rates = rates.model_copy(update={"blocking": report.pause_seconds * 1e9, "submit": 0.0})
     sync = {name: value for name, value in vars(report.sync).items() if name in PlanSettings.model_fields}
     same = report.model_dump(
         include={"num_fragments", "learning_rate", "rate_limit", "features", "min_rounds", "bandwidth_mbit"}

@@ -26,6 +26,8 @@ class TrialReport(BaseModel):
     cpu_seconds: NotNegative
     tokens_per_step: NotNegative
     is_on_cpu: bool
+    pause_seconds: NotNegative | None = None
+    """The time for which a round holds a GPU up, per value, if it was measured."""
 
     num_values: _Count
     largest_values: _Count

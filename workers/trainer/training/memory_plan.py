@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from isles.proto.errors import ConfigError, IslesError, OutOfMemoryError
-from isles.proto.rules.sizing import STREAMED_FRAGMENTS, VALUE_BYTES
+from isles.proto.rules.sizing import STREAMED_FRAGMENTS, VALUE_BYTES, round_device_bytes
 from isles.proto.run.record import Scalar
 from isles.proto.runtime.quantities import gibibytes as gibibytes  # noqa: PLC0414
 from isles.workers.learner.comm.preflight import CHECKPOINT_BYTES_PER_VALUE
@@ -23,10 +23,6 @@ from isles.workers.trainer.training.memory_estimate import MemoryEstimate, Memor
 
 CPU_TOKENS: Final = 1024
 """Tokens per forward pass on a CPU, where large micro-batches mainly cost memory."""
-ROUND_FRAGMENTS: Final = 5
-"""What a round takes on a GPU, in float32 copies of the largest fragment: its snapshot, and the temporaries."""
-ROUND_BYTES_MAX: Final = 640 << 20
-"""Large fragments are computed in windows of 64 MiB, of which ten exist at a time."""
 SMALL_EVALUATOR_FRACTION: Final = 0.1
 """An evaluator that takes no more of a GPU always keeps its model there."""
 REFERENCE_SIZE: Final = 4
@@ -187,7 +183,7 @@ class MemoryPlanner:
     def _round_bytes(self) -> int:
         sizes = [one.numel() for one in self._estimator.model.parameters() if one.requires_grad]
         largest = max([sum(sizes) // STREAMED_FRAGMENTS, *sizes])
-        return min(ROUND_FRAGMENTS * VALUE_BYTES * largest, ROUND_BYTES_MAX)
+        return round_device_bytes(largest)
 
     def allocator_limit(self, plan: MemoryPlan) -> int:
         """Return the bytes beyond which this worker would take the room of a neighbour; 0 if it should not be held."""

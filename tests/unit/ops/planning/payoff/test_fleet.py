@@ -50,6 +50,11 @@ def test_the_details_describe_the_trials_run():
     assert settings["days"] * 86_400 == pytest.approx(1250)
 
 
+def test_the_pause_that_a_trial_has_timed_replaces_the_estimate():
+    rates = fleet({"pause_seconds": 2e-10}).settings.rates
+    assert (rates.blocking, rates.submit) == (pytest.approx(0.2), 0)
+
+
 def test_a_given_rate_replaces_only_that_part_of_a_measured_link():
     assert fleet({}, up_gbit=0.1).members[0].link == (0.1, 2, 0.05)
 
