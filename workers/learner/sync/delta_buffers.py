@@ -18,6 +18,7 @@ from functools import partial
 from threading import Lock
 from typing import Final
 
+import numpy as np
 import torch
 
 from isles.proto.codec.buffer_changes import marked
@@ -225,7 +226,9 @@ class DeltaBuffers:
 
     def take(self, instruction: SubmitDelta, codec: str) -> Taken | Quantised:
         """Take what another thread needs to encode a contribution. The parameters may change once this returns."""
-        return Taken(instruction, codec, self.borrow(instruction.id), self._flat.gather(instruction.fragment))
+        delta = self.borrow(instruction.id)
+        theta = np.empty(len(delta.anchor), np.float32)  # its huge pages are filled several times faster than torch's
+        return Taken(instruction, codec, delta, self._flat.gather(instruction.fragment, torch.from_numpy(theta)))
 
     def borrow(self, named: ContributionId) -> PendingDelta[torch.Tensor]:
         """Return a snapshot to encode as contribution `named`. It stays unchanged until `release`."""
