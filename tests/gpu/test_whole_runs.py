@@ -92,6 +92,14 @@ def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(
     assert torch.cuda.max_memory_allocated() > torch.cuda.memory_allocated()
 
 
+@pytest.mark.soak
+def test_a_model_with_gpt2s_vocabulary_trains_in_full_through_a_kill(small_run, tiny_model, chat_file, start_together):  # noqa: F811
+    start_together(2)
+    model = tiny_model(vocab_size=50_257, hidden_size=64, tie_word_embeddings=True)  # a table for the kernels
+    train_through_a_kill(small_run, f"--model={model}", f"--data={chat_file()}", "--lr=0.01")
+    assert small_run.count("us-0", "learner.reset") == 0
+
+
 def test_a_model_that_overflows_in_fp16_trains_in_fp32_on_a_gpu_without_bf16(emulator, small_run, tmp_path, chat_file):  # noqa: F811
     emulator.configure(capability="7.5")
     base = publish(tmp_path / "t5", "Seq2SeqLM", "t5", True).folder
