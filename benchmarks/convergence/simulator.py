@@ -25,7 +25,6 @@ import torch
 from benchmarks.convergence.fleet import Fleet
 from benchmarks.convergence.link import Link
 from isles.brokers.routing.fleet import REVIEW_SECONDS
-from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.rounds import automatic
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds
@@ -84,9 +83,10 @@ JITTER: Final = 0.10
 LEASE: Final = 8.0
 """Time for which a dead learner still counts as live, in inner steps of an average learner."""
 SHARDS_EACH: Final = 32
-RATES: Final = PlanSettings().rates
-UNWHITENED_SHARE: Final = (8 * RATES.contribution + RATES.unwhitened_version) / (8 * RATES.contribution + RATES.version)
-"""The outer's time without whitening, as a fraction of that with it. `isles plan` has this for eight learners."""
+UNWHITENED_SHARE: Final = 17.4 / 39
+"""The outer's time without whitening, as a fraction of that with it, for eight learners. Recorded results depend on it,
+so it does not follow the rates of `isles plan`, which give about a half.
+"""
 
 
 def shards_of(number: int, shards_each: int) -> dict[int, int]:
