@@ -42,7 +42,7 @@ def test_a_config_alone_gives_the_sizes_of_a_new_run(plan, folder, is_tied):
     assert found["settings"]["parameters"] == LAYERS * layer + (2 - is_tied) * VOCABULARY * WIDTH + WIDTH
     assert found["settings"]["num_fragments"] > 100
     assert found["settings"]["interval_steps"] == found["automatic"][0]["interval_steps"]
-    assert found["needs"]["device_bytes"] == 2 * 4 * VOCABULARY * WIDTH
+    assert found["needs"]["device_bytes"] == 640 << 20  # the table is computed in windows
 
 
 @pytest.mark.parametrize(("flags", "is_whitened"), [((), True), (("--learning-rate", 5e-7), False)])
