@@ -138,7 +138,7 @@ def decode_steps(codec: StepCodec, header: PayloadHeader, raw: bytes, *, out: Ve
     if codec.has_runs:
         read_runs(np.frombuffer(raw, np.uint8, offset=codec.scale_bytes(out.size)), scales, out=out)
     else:
-        _decode_packed(codec, read_packed(codec, header, raw), scales, out)
+        decode_packed(codec, read_packed(codec, header, raw), scales, out)
 
 
 def decode_parts(codec: StepCodec, header: PayloadHeader, raw: bytes) -> Iterator[tuple[int, Vector]]:
@@ -151,7 +151,7 @@ def decode_parts(codec: StepCodec, header: PayloadHeader, raw: bytes) -> Iterato
     for first, last in spans(len(packed), CHUNK_BLOCKS):
         start = first * STEP_BLOCK_VALUES
         part = values[: header.num_values - start]
-        _decode_packed(codec, packed[first:last], scales[first:last], part)
+        decode_packed(codec, packed[first:last], scales[first:last], part)
         yield start, part
 
 
@@ -237,7 +237,7 @@ def read_packed(codec: StepCodec, header: PayloadHeader, raw: Buffer) -> Bytes:
     return packed.reshape(-1, codec.block_bytes)
 
 
-def _decode_packed(codec: StepCodec, packed: Bytes, scales: Vector, out: Vector) -> None:
+def decode_packed(codec: StepCodec, packed: Bytes, scales: Vector, out: Vector) -> None:
     """Decode digit by digit with uint8 arithmetic, which is twice as fast as a table lookup."""
     size = min(len(packed), CHUNK_BLOCKS)
     base, level_max = np.uint8(codec.base), np.uint8(codec.level_max)

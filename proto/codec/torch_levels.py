@@ -1,6 +1,6 @@
 """Quantise and decode the packed step codecs on the device that holds the values. Nothing here waits for it.
 
-Decoding gives the bits of `numpy_codec`: a level times a scale of four mantissa bits is exact. Quantising follows the
+Decoding gives the bits of `numpy_codec`: a level times a scale of four mantissa bits is exact. A GPU quantises by the
 same rule, but sums a block's squares in another order, so that a rare block gets the neighbouring scale.
 """
 
@@ -17,10 +17,17 @@ from torch.nn import functional
 from isles.proto.codec.chunks import Bytes, Vector
 from isles.proto.codec.dispatch import uses_kernels
 from isles.proto.codec.frame import Buffer, Encoded, inspect_for, unpack_into
-from isles.proto.codec.numpy_quantise import drop_small_blocks, packed_levels, read_packed
+from isles.proto.codec.numpy_quantise import (
+    decode_packed,
+    drop_small_blocks,
+    measure,
+    packed_levels,
+    quantise_vector,
+    read_packed,
+)
 from isles.proto.codec.parallel import run_spans
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, STEP_SCALE_BITS, StepCodec
-from isles.proto.codec.scales import STEP_FLAT_LEVEL, read_step_scales
+from isles.proto.codec.scales import STEP_FLAT_LEVEL, choose_step_scales, read_step_scales
 from isles.proto.runtime.cores import available_cores
 
 TINY: Final = torch.finfo(torch.float32).tiny
@@ -40,10 +47,8 @@ class Blocks(NamedTuple):
 
 def quantise(codec: StepCodec, values: Tensor) -> Blocks:
     """Quantise `values` ([n] float32), which may be overwritten."""
-    if values.is_cpu and uses_kernels(len(values)):
-        from isles.proto.codec.compiled_codec import quantise_blocks
-
-        return Blocks(*map(torch.from_numpy, quantise_blocks(codec, values.numpy())))
+    if values.is_cpu:
+        return Blocks(*map(torch.from_numpy, _quantise_on_host(codec, values.numpy())))
     missing = -len(values) % STEP_BLOCK_VALUES
     rows = (functional.pad(values, (0, missing)) if missing else values).view(-1, STEP_BLOCK_VALUES)
     peaks = torch.linalg.vector_norm(rows, torch.inf, dim=1)
@@ -55,6 +60,17 @@ def quantise(codec: StepCodec, values: Tensor) -> Blocks:
     for digit in reversed(digits[:-1]):
         packed = torch.add(digit, packed, alpha=codec.base)
     return Blocks(peaks, scales, packed.view(torch.uint8).add_(codec.alphabet // 2))
+
+
+def _quantise_on_host(codec: StepCodec, values: Vector) -> tuple[Vector, Vector, Bytes]:
+    if uses_kernels(values.size):
+        from isles.proto.codec.compiled_codec import quantise_blocks
+
+        return quantise_blocks(codec, values)
+    with np.errstate(all="ignore"):  # `compress` reports values that cannot be encoded
+        peaks, energies = measure(values)
+        scales = choose_step_scales(codec, peaks, energies, values.size)
+        return peaks, scales, np.concatenate(list(quantise_vector(codec, values, scales)))
 
 
 def _choose_scales(codec: StepCodec, rows: Tensor, peaks: Tensor, missing: int) -> Tensor:
@@ -70,15 +86,23 @@ def _choose_scales(codec: StepCodec, rows: Tensor, peaks: Tensor, missing: int) 
 
 def dequantise(codec: StepCodec, scales: Tensor, packed: Tensor) -> Tensor:
     """Return the values of whole blocks, [blocks x STEP_BLOCK_VALUES] float32."""
-    if packed.is_cpu and uses_kernels(len(packed) * STEP_BLOCK_VALUES):
-        from isles.proto.codec.compiled_codec import Levels
-
+    if packed.is_cpu:
         out = np.empty(len(packed) * STEP_BLOCK_VALUES, np.float32)
-        levels = Levels(codec, out.size, scales.numpy(), packed.numpy())
-        run_spans(lambda first, last: levels.unpack(first, out[first:last]), out.size)
+        decode_on_host(codec, scales.numpy(), packed.numpy(), out)
         return torch.from_numpy(out)
     digits = packed[:, None].div(_units(codec, packed.device), rounding_mode="trunc").fmod_(codec.base)
     return digits.view(torch.int8).sub_(codec.level_max).mul(scales[:, None, None]).view(-1)
+
+
+def decode_on_host(codec: StepCodec, scales: Vector, packed: Bytes, out: Vector) -> None:
+    """Fill `out` with the values of these blocks, of which the last may be cut short."""
+    if uses_kernels(out.size):
+        from isles.proto.codec.compiled_codec import Levels
+
+        levels = Levels(codec, out.size, scales, packed)
+        run_spans(lambda first, last: levels.unpack(first, out[first:last]), out.size)
+    else:
+        decode_packed(codec, packed, scales, out)
 
 
 @cache

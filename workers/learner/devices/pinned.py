@@ -10,6 +10,7 @@ from functools import cache
 from threading import Lock
 from typing import Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -42,6 +43,11 @@ def allocate_pinned(size_bytes: int) -> Tensor:
     return torch.empty(size_bytes, dtype=torch.uint8, device=HOST, pin_memory=True)
 
 
+def allocate_plain(size_bytes: int) -> Tensor:
+    """Return a vector of bytes in numpy's huge pages, which are filled several times faster than torch's."""
+    return torch.from_numpy(np.empty(size_bytes, np.uint8))
+
+
 def pinned_bytes(size_bytes: int) -> int:
     return 1 << max(0, size_bytes - 1).bit_length()
 
@@ -51,10 +57,8 @@ class Parcel:
 
     def __init__(self, size_bytes: int, *, is_pinned: bool) -> None:
         self.is_pinned = is_pinned
-        self.memory = (
-            allocate_pinned(size_bytes) if is_pinned else torch.empty(size_bytes, dtype=torch.uint8, device=HOST)
-        )
-        self._flag = allocate_pinned(1) if is_pinned else torch.empty(1, dtype=torch.uint8, device=HOST)
+        allocate = allocate_pinned if is_pinned else allocate_plain
+        self.memory, self._flag = allocate(size_bytes), allocate(1)
         self._seen = self._flag.numpy()
         self._seen[0] = True
 

@@ -27,5 +27,6 @@ def serve_leader(lane: Channel, deltas: PartDeltas) -> None:
                 case ["send", number, sizes] if (parcel := deltas.submitted(number)) is not None:
                     while not (parcel.is_ready or lane.is_closed):
                         time.sleep(POLL_SECONDS)
+                    deltas.finish(number)
                     lane.send({LEADER: parcel.memory[: sizes[lane.index]]})
                     deltas.release(number)

@@ -60,8 +60,8 @@ class GroupParts(Parts):
             found[peer] = Share(windows, torch.empty(size_bytes, dtype=torch.uint8, device=HOST))
         if found:
             self._lane.broadcast(["send", number, {peer: len(share.memory) for peer, share in found.items()}])
-            self._lane.receive({peer: share.memory for peer, share in found.items()})
         with super().shares(fragment, number, codec_name) as own:
+            self._lane.receive({peer: share.memory for peer, share in found.items()})
             yield [*own, *found.values()]
 
     def submit(self, fragment: int, number: int, codec_name: str, shares: Sequence[float]) -> None:

@@ -18,7 +18,6 @@ from functools import partial
 from threading import Lock
 from typing import Final
 
-import numpy as np
 import torch
 
 from isles.proto.codec.buffer_changes import marked
@@ -31,6 +30,7 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
+from isles.workers.learner.devices.pinned import allocate_plain
 from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
 from isles.workers.learner.sync.changing_buffers import ChangingBuffers
 from isles.workers.learner.sync.delta import PendingDelta, Replace
@@ -227,8 +227,8 @@ class DeltaBuffers:
     def take(self, instruction: SubmitDelta, codec: str) -> Taken | Quantised:
         """Take what another thread needs to encode a contribution. The parameters may change once this returns."""
         delta = self.borrow(instruction.id)
-        theta = np.empty(len(delta.anchor), np.float32)  # its huge pages are filled several times faster than torch's
-        return Taken(instruction, codec, delta, self._flat.gather(instruction.fragment, torch.from_numpy(theta)))
+        theta = allocate_plain(delta.anchor.nbytes).view(torch.float32)
+        return Taken(instruction, codec, delta, self._flat.gather(instruction.fragment, theta))
 
     def borrow(self, named: ContributionId) -> PendingDelta[torch.Tensor]:
         """Return a snapshot to encode as contribution `named`. It stays unchanged until `release`."""

@@ -4,7 +4,8 @@
     from the device   a checksum of the anchor, and the still rows of each tensor;
                       for each window that the process owns: its quantised blocks, or else its delta
 
-A window travels as levels if it has whole blocks and the codec packs them. All of this runs on the host.
+A window travels as levels if it has whole blocks and the codec packs them, except to a CPU.
+All of this runs on the host.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from isles.proto.codec.frame import Buffer, Encoded, inspect
 from isles.proto.codec.registry import STEP_BLOCK_VALUES as BLOCK
 from isles.proto.codec.registry import StepCodec, packed_codec
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.codec.torch_levels import Blocks, compress, decompress, dequantise, quantise
+from isles.proto.codec.torch_levels import Blocks, compress, decode_on_host, decompress, dequantise, quantise
 from isles.workers.learner.devices.host_memory import ALIGNMENT_BYTES
 from isles.workers.learner.devices.pinned import Parcel
 from isles.workers.learner.tensors.windows import Piece, Window
@@ -64,10 +65,15 @@ class Received:
     parcel: Parcel
 
 
-def receive(payload: Buffer, num_values: int, windows: Sequence[Window], allocate: Callable[[int], Parcel]) -> Received:
-    """Take these windows out of a fragment's payload. Raises PayloadError."""
+def receive(
+    payload: Buffer, num_values: int, windows: Sequence[Window], allocate: Callable[[int], Parcel], *, is_for_host: bool
+) -> Received:
+    """Take these windows out of a fragment's payload. For the host, decode them all now. Raises PayloadError."""
     codec = packed_codec(inspect(payload).codec)
-    layout = Layout(_levels(codec, one) if codec and one.spans else [(torch.float32, (one.size,))] for one in windows)
+    layout = Layout(
+        _levels(codec, one) if codec and one.spans and not is_for_host else [(torch.float32, (one.size,))]
+        for one in windows
+    )
     received = Received(codec, layout, allocate(layout.size_bytes))
     groups = zip(windows, layout.views(received.parcel.memory), strict=True)
     if codec is None:
@@ -84,7 +90,9 @@ def receive(payload: Buffer, num_values: int, windows: Sequence[Window], allocat
         return piece.in_fragment(values, first * BLOCK)
 
     for window, outs in groups:
-        if window.spans:
+        if window.spans and is_for_host:
+            decode_on_host(codec, scales[window.blocks], packed[window.blocks], outs[0].numpy())
+        elif window.spans:
             np.take(scales, window.blocks, out=outs[0].numpy(), mode="clip")  # this mode needs no temporary
             np.take(packed, window.blocks, axis=0, out=outs[1].numpy(), mode="clip")
         else:

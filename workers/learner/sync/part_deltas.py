@@ -7,7 +7,7 @@ Both only queue work on the training stream, between two steps, so each sees who
 Under rebase, the parameters move without the anchor. Replicas therefore need none, and stay equal bit for bit.
 
 A GPU with ample room holds the anchor and the residuals. Otherwise they are in pinned host memory, and the work that
-needs the anchor runs on a side stream, from a snapshot of the parameters.
+needs the anchor runs on a side stream, from a snapshot of the parameters. A CPU leaves the coding to the other thread.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import torch
@@ -99,6 +100,8 @@ class PartDeltas:
         self._pool = ParcelPool(PARCEL_FRAGMENTS * 4 * max(largest, 1 << 16) if has_streams(device) else 0)
         self._received: list[dict[int, Received]] = [{} for _ in self._fragments]
         self._submitted: dict[int, Parcel] = {}
+        self._deferred: dict[int, list[Callable[[], None]]] = {}
+        """A contribution's number -> the quantising that a CPU leaves to another thread."""
         self._slabs = HostMemory(is_pinned=True)
         self._pinned: HostMemory | None = None
         self._side: SideStream | None = None
@@ -111,7 +114,10 @@ class PartDeltas:
         """Keep this process's share of a payload for `follow`. Raises PayloadError."""
         windows = [state.window for state in self._states[fragment]]
         num_values = self._fragments[fragment].num_values
-        self._received[fragment][number] = receive(payload, num_values, windows, self._pool.reuse)
+        is_for_host = self.device == HOST
+        self._received[fragment][number] = receive(
+            payload, num_values, windows, self._pool.reuse, is_for_host=is_for_host
+        )
 
     def owned(self, fragment: int) -> list[Window]:
         return [state.window for state in self._states[fragment] if state.window.is_owned]
@@ -119,6 +125,11 @@ class PartDeltas:
     def submitted(self, number: int) -> Parcel | None:
         """Return this process's share of a contribution, if it has one. It may not be ready."""
         return self._submitted.get(number)
+
+    def finish(self, number: int) -> None:
+        """Complete that share, once it is ready."""
+        for write in self._deferred.pop(number, ()):
+            write()
 
     def release(self, number: int) -> None:
         """Free that share."""
@@ -143,27 +154,29 @@ class PartDeltas:
             with side.buffer() if side else nullcontext() as buffer:
                 theta = state.read(buffer)
                 with side.running() if side else nullcontext():
-                    for out, result in zip(outs, self._quantise(state, theta, codec_name, taken, totals), strict=True):
-                        out.copy_(result.to(out.dtype), non_blocking=parcel.is_pinned)
+                    write = partial(_write, state.window, codec_name, self._delta(state, theta, taken, totals), outs)
+                    if self.device == HOST:
+                        self._deferred.setdefault(number, []).append(partial(write, non_blocking=False))
+                    else:
+                        write(non_blocking=parcel.is_pinned)
+                    del write  # and with it the delta
         with side.running() if side else nullcontext():
             header.copy_(totals, non_blocking=parcel.is_pinned)
             parcel.seal(self.device)
         self._submitted[number] = parcel
 
-    def _quantise(
-        self, state: WindowState, theta: Tensor, codec_name: str, shares: Tensor | None, totals: Tensor
-    ) -> Sequence[Tensor]:
-        """Return a window's group of `contribution_layout`, and add to its header, `totals`."""
+    def _delta(self, state: WindowState, theta: Tensor, shares: Tensor | None, totals: Tensor) -> Tensor:
+        """Return `PendingDelta.contribution` in place of `theta`. Add to the header of `contribution_layout`."""
         assert state.anchor is not None
         anchor = fetch(state.anchor, self.device)
         totals[-1].add_(anchor.view(torch.int32).sum(dtype=torch.int32))
-        residual = None if state.residual is None else fetch(state.residual, self.device)
-        delta = PendingDelta(anchor, residual).contribution(theta)
-        del anchor, residual
+        samples = [] if shares is None else state.sample(theta)
+        delta = torch.sub(anchor, theta, out=theta)
+        if state.residual is not None:
+            delta += fetch(state.residual, self.device)
         if shares is not None:
-            state.count_still(theta, delta, shares, totals)
-        codec = packed_codec(codec_name)
-        return quantise(codec, delta) if codec and state.window.spans else [delta]
+            state.count_still(samples, delta, shares, totals)
+        return delta
 
     @_in_place
     def follow(self, fragment: int, updates: Sequence[int], own: int | None, is_own: bool) -> None:
@@ -299,6 +312,13 @@ class PartDeltas:
             old = torch.empty(values.shape, dtype=torch.float32, device=self.device if self.is_on_device else HOST)
         store(old, values)
         return old
+
+
+def _write(window: Window, codec_name: str, delta: Tensor, outs: Sequence[Tensor], *, non_blocking: bool) -> None:
+    """Fill a window's group of `contribution_layout`."""
+    codec = packed_codec(codec_name)
+    for out, result in zip(outs, quantise(codec, delta) if codec and window.spans else [delta], strict=True):
+        out.copy_(result.to(out.dtype), non_blocking=non_blocking)
 
 
 def _joined(window: Window, tensors: Tensors) -> Tensor:

@@ -35,6 +35,7 @@ class Parts:
         """Yield the shares of a contribution, once the own one is ready, and then free them. For the codec thread."""
         parcel = self.own.submitted(number)
         try:
+            self.own.finish(number)
             yield [] if parcel is None else [Share(self.own.owned(fragment), parcel.memory)]
         finally:
             self.own.release(number)

@@ -9,7 +9,9 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from isles.proto.codec.torch_codec import HOST
 from isles.workers.learner import private_names
+from isles.workers.learner.devices.pinned import allocate_plain
 from isles.workers.learner.devices.uploads import upload
 from isles.workers.learner.sync.still_rows import ROW_VALUES, still_rows
 from isles.workers.learner.tensors.dtensors import box_shape
@@ -38,6 +40,8 @@ class WindowState:
     def read(self, buffer: Tensor | None = None) -> Tensor:
         """Return the exact values, in the start of `buffer` if it is given."""
         size = self.window.size
+        if buffer is None and self._device == HOST:
+            buffer = allocate_plain(4 * size).view(torch.float32)
         out = torch.empty(size, dtype=torch.float32, device=self._device) if buffer is None else buffer[:size]
         groups = self._operands(out, is_writing=False)
         if self._is_plain(groups):
@@ -57,11 +61,18 @@ class WindowState:
     def write(self, values: Tensor) -> None:
         write_exact(self._operands(values, is_writing=True))
 
-    def count_still(self, theta: Tensor, delta: Tensor, shares: Tensor, counts: Tensor) -> None:
-        """Add each tensor's still rows and columns to `counts`. `shares` are what the decay took of each tensor."""
-        for samples in self._samples:
+    def sample(self, vector: Tensor) -> list[Tensor]:
+        """Return copies of the values by which rows and columns are judged."""
+        return [samples.of(vector) for samples in self._samples]
+
+    def count_still(self, thetas: list[Tensor], delta: Tensor, shares: Tensor, counts: Tensor) -> None:
+        """Add each tensor's still rows and columns to `counts`, given a `sample` of the parameters.
+
+        `shares` are what the decay took of each tensor.
+        """
+        for samples, theta, moved in zip(self._samples, thetas, self.sample(delta), strict=True):
             numbers = samples.numbers()
-            is_still = still_rows(torch, samples.of(theta), samples.of(delta), shares[numbers])
+            is_still = still_rows(torch, theta, moved, shares[numbers])
             counts.index_add_(0, numbers, is_still.to(counts.dtype))
 
     def _operands(self, vector: Tensor, *, is_writing: bool) -> list[Operands]:

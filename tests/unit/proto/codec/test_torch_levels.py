@@ -1,4 +1,4 @@
-"""The step codecs in torch, against the numpy reference. `tests/gpu/test_levels.py` runs these on a GPU."""
+"""The step codecs for tensors, against the numpy reference. `tests/gpu/test_levels.py` runs these on a GPU."""
 
 import numpy as np
 import pytest
