@@ -8,8 +8,8 @@ in for a GPU's work, which leaves the host's cores to the broker, the outer and 
 
 Memory: the peak resident memory of the second rank while a learner joins, syncs and checkpoints, less that of the bare
 loop, in fragments. "In calls" is the largest growth within one call of the learner, which the training's own peak can
-hide. This is a separate launch, in which malloc returns freed tensors at once. Needs Linux. Targets: 1 for the peak,
-and for the growth the sum of the buffers that a rank may hold at once (`growth_limit`).
+hide. This is a separate launch, in which malloc returns freed tensors at once. Needs Linux. Target for both: the anchor
+of a shard, five copies of the rank's part of a fragment, and one fragment for a checkpoint's file and its buffer.
 
 Exits with 0 if all targets are met, otherwise 1. Throughput needs an idle machine; on a busy one, use --only memory.
 """
@@ -40,9 +40,8 @@ NUM_RANKS: Final = 2
 NUM_FRAGMENTS: Final = 4
 STEP_SECONDS: Final = 0.2
 THROUGHPUT_MIN: Final = 0.97
-EXTRA_FRAGMENTS_MAX: Final = 1.0
-WRITE_BUFFER_MIB: Final = 1.0
-"""safetensors writes a file through a buffer of this size."""
+WORK_FRAGMENTS_MAX: Final = 5.0
+"""A rank's memory for rounds, in copies of its part of a fragment: two decoded payloads, two temporaries and levels."""
 BATCH_SIZE: Final = 2
 
 
@@ -135,20 +134,13 @@ def memory(arguments: argparse.Namespace, step: Callable[[], None], learner: Any
     }
 
 
-def growth_limit(fragment_mib: float) -> float:
-    """Return the fragments that a rank may hold when a version arrives while it writes a checkpoint."""
-    next_version = 1 / NUM_RANKS  # its part, which waits for the step boundary
-    checkpoint_file = 0.5
-    bucket = 0.25  # on its way to or from the leader
-    return next_version + checkpoint_file + bucket + WRITE_BUFFER_MIB / fragment_mib
-
-
-def missed_targets(row: dict[str, float]) -> list[str]:
+def missed_targets(form: str, row: dict[str, float]) -> list[str]:
     missed = []
     if "throughput" in row and row["throughput"] < THROUGHPUT_MIN:
         missed.append(f"throughput is below {THROUGHPUT_MIN}")
     if "fragment MiB" in row:
-        limits = {"extra memory": EXTRA_FRAGMENTS_MAX, "in calls": growth_limit(row["fragment MiB"])}
+        kept = NUM_FRAGMENTS / NUM_RANKS if form == "fsdp" else 0  # the anchor of its part
+        limits = dict.fromkeys(("extra memory", "in calls"), kept + WORK_FRAGMENTS_MAX / (NUM_RANKS if kept else 1) + 1)
         missed += [f"{column} is above {limit:.2f}" for column, limit in limits.items() if row[column] > limit]
     return missed
 
@@ -203,7 +195,7 @@ def main() -> int:
     print(" " * 6 + "".join(f"{column:>14}" for column in rows["ddp"]))
     for form, row in rows.items():
         print(f"{form:<6}" + "".join(f"{value:>14.3g}" for value in row.values()))
-    missed = [f"{form}: {text}" for form, row in rows.items() for text in missed_targets(row)]
+    missed = [f"{form}: {text}" for form, row in rows.items() for text in missed_targets(form, row)]
     print("", *(missed or ["All targets are met."]), sep="\n")
     return 1 if missed else 0
 

@@ -46,6 +46,8 @@ Tensors = Mapping[str, Tensor]
 
 PARCEL_FRAGMENTS: Final = 4
 """Pinned memory for parcels, in float32 copies of the largest fragment. That is room for some 20 payloads."""
+DECODED_MAX: Final = 2
+"""Payloads that a CPU decodes ahead of a step boundary: those of one round. Further ones wait as levels."""
 SNAPSHOT_WINDOWS: Final = 4
 """Most windows that wait for the side stream: a fragment of the usual size. A larger one holds training up."""
 
@@ -114,7 +116,7 @@ class PartDeltas:
         """Keep this process's share of a payload for `follow`. Raises PayloadError."""
         windows = [state.window for state in self._states[fragment]]
         num_values = self._fragments[fragment].num_values
-        is_for_host = self.device == HOST
+        is_for_host = self.device == HOST and sum(map(len, self._received)) < DECODED_MAX
         self._received[fragment][number] = receive(
             payload, num_values, windows, self._pool.reuse, is_for_host=is_for_host
         )
