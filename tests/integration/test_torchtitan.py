@@ -93,18 +93,12 @@ class Jobs:
         return found
 
     def check_decay(self, worker):
-        """The worker's last contributions report a weight decay for every tensor.
-
-        One norm may lack it: a vector reports none in a round in which one of its values happens to be where it was.
-        """
-        without = []
+        """The worker's last contributions report a weight decay for every tensor."""
         with closing(Store.open(self.run.run_dir / "store")) as store:
             manifest = Manifest.from_text(ledger.run_record(store.index).manifest)
             for fragment in range(manifest.num_parameter_fragments):
-                places, report = manifest.slices(fragment), store.index.row(worker, fragment).contribution.decay
-                shares = unpack_decay(report, len(places))
-                without += [place.shape for place, share in zip(places, shares, strict=True) if not share]
-        assert without in ([], [(32,)])
+                report = store.index.row(worker, fragment).contribution.decay
+                assert all(unpack_decay(report, len(manifest.slices(fragment))))
 
     def check_last_checkpoints(self, *workers):
         """Compare torchtitan's last checkpoints with the global model, bit for bit."""
@@ -138,7 +132,8 @@ def validation_losses(log):
 
 @pytest.mark.long
 def test_a_sharded_job_learns_and_saves_the_global_model(jobs):
-    summary = jobs.run.finish(jobs.up("us=1", "--training.steps=20", "--validator.steps=1"))
+    # With seeds 1 and 2, a value of a norm ends on its anchor by chance, so that norm reports no decay.
+    summary = jobs.run.finish(jobs.up("us=1", "--training.steps=20", "--validator.steps=1", "--debug.seed=3"))
     assert summary["tokens_merged"] == 20 * 16 * 32
     first, *_, last = validation_losses(jobs.log("us-0"))
     assert last < first - 0.2
