@@ -30,7 +30,7 @@ class JobError(Exception):
 
 @dataclass(frozen=True)
 class Setup:
-    """What all jobs share."""
+    """The sizes and folders that all jobs use."""
 
     sizes: Sizes
     scratch: Path

@@ -38,7 +38,7 @@ class Plan:
     shape: dict[str, int]
     is_small: bool
     steps: int = 0
-    """Of all workers together. With 0, the script only fills torch's compile cache."""
+    """Total steps of all workers. With 0, the script only fills torch's compile cache."""
     plain_steps: int = 0
     """Steps without isles that come first, as the baseline for speed and memory. Such a run is not validated."""
     accumulation: int = 1

@@ -26,7 +26,7 @@ from isles import Learner
 
 FEATURES, WIDTH, BATCH_SIZE, RATE, EPOCHS = 32, 128, 64, 3e-3, 2
 NOISE: Final = 0.05
-"""Of the targets. Without a floor to the loss, a ratio of two losses would mean little."""
+"""Standard deviation of the noise in the targets. It keeps the loss above zero, so that losses can be compared."""
 PAUSE_SECONDS: Final = 0.005
 """After a worker's step, so that rounds fit between the steps of so small a model."""
 LATE_STEP: Final = 20

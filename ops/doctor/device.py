@@ -20,7 +20,7 @@ from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.learner.devices.pinned import has_streams
 
 OTHER_SCALES_MAX: Final = 0.01
-"""Share of a payload's values that may differ from the CPU's. A GPU rounds about one scale in 100,000 the other way."""
+"""Share of a payload's values that may differ from the CPU's. A GPU sums in another order, which can change a scale."""
 USE_BLOCKING: Final = "set worker.device_copies to blocking (ISLES_WORKER__DEVICE_COPIES) and report this output"
 
 

@@ -54,7 +54,7 @@ REPLAY_SECONDS_MIN: Final = 30.0
 BUFFERED_BYTES: Final = 256 << 20
 """Downloads that a learner or an outer holds in memory."""
 ROUND_FRAGMENTS: Final = 5
-"""What a round takes on a GPU, in float32 copies of the largest fragment: its snapshot, and the temporaries."""
+"""GPU memory for a round's snapshot and temporaries, in float32 copies of the largest fragment."""
 ROUND_BYTES_MAX: Final = 640 << 20
 """A large fragment is computed in windows of 64 MiB, of which ten exist at a time."""
 

@@ -1,4 +1,4 @@
-"""What a round costs a GPU: bytes that cross to the host, waits, and memory. Also the results of its arithmetic."""
+"""Rounds on a GPU: their results, transferred bytes, device waits and memory."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor

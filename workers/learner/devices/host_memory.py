@@ -21,7 +21,7 @@ GROWTH: Final = 8
 
 
 class HostMemory:
-    """Hands out host tensors. A GPU fills pinned memory ten times as fast as new memory.
+    """Hands out host tensors. A GPU copies to reused pinned memory much faster than to new memory.
 
     Pinned memory is kept for good, so it never takes more than it leaves free. Without `is_pinned`, none is used.
     """

@@ -79,7 +79,7 @@ class _Watched:
         self.is_replayed = self.is_judged = False
         """Whether a CUDA graph has taken a step, and whether `DecayWatch` has accepted that without a report."""
         self._captured = self._settings()
-        """What a graph computes with. It reads a tensor in each replay, but keeps a number as it was."""
+        """The rates and decays at the capture. A replay reads the tensors among them again, but not the floats."""
         self._first_rate = max((_as_float(rate) for _, rate, _ in self._captured), default=0.0)
         self._slots = slots
         inner = [one for one, _ in nested_optimizers([optimizer])[1:]]
@@ -318,7 +318,10 @@ class DecayWatch:
 
 
 def _check_replayed(watched: _Watched, run_steps: float) -> None:
-    """Refuse a graph whose decay would harm a run of two workers with a falling rate, whoever has joined so far."""
+    """Refuse a graph whose weight decay would be harmful.
+
+    The estimate assumes two workers and a rate that falls to 0, so that it does not depend on who has joined.
+    """
     if (share := watched.peak_share()) and share * run_steps / 4 > HARMFUL_DECAY:
         raise ScriptError(
             f"A CUDA graph takes the steps of {type(watched.optimizer).__name__}. With 16-bit weights or an unknown "

@@ -1,4 +1,4 @@
-"""What crosses between the host and a process's windows, and its layout in a parcel of bytes.
+"""Lay out the bytes that a round copies between the host and a process's device.
 
     to the device     for each window: the scales and levels of its blocks, or else its decoded values
     from the device   a checksum of the anchor, and the still rows of each tensor;

@@ -176,7 +176,7 @@ class MemoryPlanner:
 
     @property
     def copy_bytes(self) -> int:
-        """What a round takes on a GPU, if the anchor stays on the host."""
+        """GPU memory to reserve for rounds, with the anchor on the host."""
         return self._round_bytes if self._device.kind == "cuda" else 0
 
     @cached_property

@@ -191,22 +191,20 @@ def harness() -> Iterator[Harness]:
     made.comm_thread.stop()
 
 
-def test_heartbeats_continue_during_encoding(harness: Harness) -> None:
+def submit_delta(harness: Harness) -> None:
     instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    harness.comm_thread.submit(
-        Taken(
-            instruction,
-            harness.comm_thread.codec_of(0),
-            PendingDelta(torch.zeros(harness.count)),
-            torch.ones(harness.count),
-        )
-    )
+    delta, theta = PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)
+    harness.comm_thread.submit(Taken(instruction, harness.comm_thread.codec_of(0), delta, theta))
+
+
+def test_heartbeats_continue_during_encoding(harness: Harness) -> None:
+    submit_delta(harness)
     harness.serve(lambda: harness.work.num_submitted == 1)
     harness.await_heartbeats()
     assert harness.count_of(Offer) == 0
     harness.work.release()
     harness.serve(lambda: harness.count_of(Offer) == 1)
-    assert harness.comm_thread.mailbox.take() == [PayloadEncoded(instruction.id)]
+    assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID._replace(number=2))]
 
 
 def test_heartbeats_continue_while_a_version_is_built_and_subtracted(harness: Harness) -> None:
@@ -230,15 +228,7 @@ def test_heartbeats_continue_while_a_version_is_built_and_subtracted(harness: Ha
 
 
 def test_notifications_during_encoding_are_handled_afterwards_in_order(harness: Harness) -> None:
-    instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    harness.comm_thread.submit(
-        Taken(
-            instruction,
-            harness.comm_thread.codec_of(0),
-            PendingDelta(torch.zeros(harness.count)),
-            torch.ones(harness.count),
-        )
-    )
+    submit_delta(harness)
     harness.serve(lambda: harness.work.num_submitted == 1)
     for seq in range(1, 4):
         hint = Hint(broker_incarnation="bb" * 8, seq=seq, kind="request", version=seq, learner="eu-0")
@@ -288,15 +278,7 @@ def test_thread_exits_silently_at_interpreter_shutdown(harness: Harness, monkeyp
 
     monkeypatch.setattr(threading, "excepthook", died.append)
     monkeypatch.setattr(harness.work, "submit", refuse)
-    instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    harness.comm_thread.submit(
-        Taken(
-            instruction,
-            harness.comm_thread.codec_of(0),
-            PendingDelta(torch.zeros(harness.count)),
-            torch.ones(harness.count),
-        )
-    )
+    submit_delta(harness)
     harness.comm_thread._thread.join(WAIT_SECONDS)
     assert not harness.comm_thread._thread.is_alive()
     assert (died, harness.comm_thread.mailbox.failure) == ([], None)
