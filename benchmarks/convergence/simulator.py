@@ -36,7 +36,7 @@ from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.rounds.step_scales import StepScales
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import token_weight
-from isles.proto.codec import decode, encode
+from isles.proto.codec import decode
 from isles.proto.messages import (
     Averages,
     BlobRef,
@@ -67,8 +67,9 @@ from isles.proto.run.record import Budget, Features, SyncSettings
 from isles.workers.learner.checks.batch_watch import BatchWatch
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
-from isles.workers.learner.sync.decay import Decay, add_steps, report_of, subtract
+from isles.workers.learner.sync.decay import Decay, add_steps, report_of, shares_of, subtract
 from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.directions import Directions
 from isles.workers.learner.sync.due import due_fragments, room_for_rounds
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
 from isles.workers.learner.sync.fragment_state import first_clock
@@ -170,6 +171,7 @@ class Learner:
     costs: SyncCosts
     interval_steps: int
     deltas: list[PendingDelta[Vector]]
+    directions: list[Directions]
     clocks: list[int]
     bases: list[int]
     steps: list[int]
@@ -358,6 +360,7 @@ class Simulator:
             ),
             interval_steps=interval,
             deltas=[PendingDelta.under(self.sync, state.parameters) for state in self.states],
+            directions=list(map(self.make_directions, self.fragments, self.fleet.fragments_of(number), strict=True)),
             clocks=[first_clock(one, self.sync.num_fragments, interval) for one in self.fragments],
             bases=[0 for _ in self.fragments],
             steps=[0 for _ in self.fragments],
@@ -365,6 +368,10 @@ class Simulator:
             wait=RoundWait(self.sync.num_fragments),
             joint=JointSubmission(self.sync.num_fragments),
         )
+
+    def make_directions(self, fragment: int, theta: Vector) -> Directions:
+        places = self.manifest.slices(fragment)
+        return Directions.of_fragment(places, [torch.from_numpy(theta[one.start : one.stop]) for one in places])
 
     # ------------------------------------------------------------------------------------------------------- the clock
 
@@ -538,7 +545,8 @@ class Simulator:
         theta = learner.theta[fragment].copy()
         decoded = opened.decoded if opened is not None else None
         change = learner.deltas[fragment].apply(version, values, decoded, lambda: theta)
-        learner.theta[fragment][:] = change.of(theta)
+        with learner.directions[fragment].following():
+            learner.theta[fragment][:] = change.of(theta)
         since = opened.contribution.base_version if opened else learner.since.get(fragment, learner.bases[fragment])
         learner.bases[fragment] = version
         if opened is not None:
@@ -550,13 +558,14 @@ class Simulator:
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
         pending, theta = learner.deltas[fragment], learner.theta[fragment]
-        unmerged = pending.contribution(theta)
         decay = confirm_decay(
             learner.decays[fragment], self.manifest, fragment, theta, pending.anchor, pending.residual
         )
         codec = learner.codecs.get(fragment) or self.sync.codec_up
-        payload = encode(codec, unmerged)
-        self.up.add(len(payload), unmerged.size)
+        directions = learner.directions[fragment]
+        directions.observe(codec, shares_of(learner.decays[fragment], len(self.manifest.slices(fragment))))
+        payload = directions.encode(codec, theta.copy(), pending.anchor, pending.residual).payload
+        self.up.add(len(payload), theta.size)
         learner.num_drawn += 1
         contribution = Contribution(
             id=ContributionId(learner.name, fragment, "ab" * 8, learner.num_drawn),
@@ -569,7 +578,7 @@ class Simulator:
             seconds=learner.steps[fragment] * learner.step_time * self.round_time.step_seconds,
             decay=report_of(decay) if self.separates_decay else "",
         )
-        decoded = decode(payload, num_values=unmerged.size)
+        decoded = decode(payload, num_values=theta.size)
         learner.opened[fragment] = Open(contribution, decoded, learner.decays[fragment])
         learner.wait.begin_round(fragment, self.now * self.round_time.step_seconds)
         learner.clocks[fragment] = 0
@@ -584,6 +593,7 @@ class Simulator:
         if values is not None:
             pending.advance(version, values)
         learner.theta[fragment][:] = pending.reset().values
+        learner.directions[fragment].forget()
         self.fleet.begin_again(learner.member)
         learner.bases[fragment], learner.steps[fragment], learner.decays[fragment] = version, 0, ()
         learner.since.pop(fragment, None)
@@ -649,7 +659,7 @@ class Simulator:
         fresh = self.make_learner(learner.member, learner.step_time)
         learner.optimizer, learner.scaler = fresh.optimizer, fresh.scaler
         learner.decay_watch, learner.decays = fresh.decay_watch, fresh.decays
-        learner.deltas, learner.clocks = fresh.deltas, fresh.clocks
+        learner.deltas, learner.directions, learner.clocks = fresh.deltas, fresh.directions, fresh.clocks
         learner.bases, learner.steps = [one.version for one in self.rounds], fresh.steps
         learner.opened, learner.arrived, learner.since, learner.requested = {}, {}, {}, set()
         for theta, state in zip(learner.theta, self.states, strict=True):

@@ -13,7 +13,6 @@ from functools import partial
 import numpy as np
 
 from isles.outer.merge import decay, rules
-from isles.outer.merge import kernels as outer_kernels
 from isles.proto.codec import kernels
 from isles.proto.codec.chunks import Vector, spans
 from isles.proto.codec.compiled_codec import Levels, accumulate
@@ -34,12 +33,12 @@ class PackedDelta:
     def measure(cls, levels: Levels, tensors: Sequence[Range]) -> PackedDelta:
         for tensor in tensors:
             levels.check_range(*tensor)
-        add_squares = partial(kernels.add_level_squares, levels.packed, levels.scales)
-        return cls(levels, _norms(tensors, add_squares, partial(_expand, levels)))
+        return cls(levels, _norms(tensors, partial(_add_squares, levels), partial(_expand, levels)))
 
     @property
     def num_bytes(self) -> int:
-        return self.levels.packed.nbytes + self.levels.scales.nbytes
+        of_factors = sum(one.left.nbytes + one.right.nbytes for one in self.levels.factors)
+        return self.levels.packed.nbytes + self.levels.scales.nbytes + of_factors
 
     def unpack(self, out: Vector) -> None:
         self.levels.unpack(0, out)
@@ -98,7 +97,7 @@ def rescaled(total: Vector, factors: Mapping[Range, float]) -> Vector:
 def add_multiple(values: Vector, weights: Vector, factor: float) -> None:
     """Compute `decay.add_multiple`."""
     if rules.fits_float32(factor):
-        outer_kernels.add_multiple(values, weights, np.float32(factor))
+        kernels.add_multiple(values, weights, np.float32(factor))
     else:
         decay.add_multiple(values, weights, factor)
 
@@ -139,6 +138,15 @@ def _norms(
         else:  # common: a tensor without gradients
             norms[tensor] = 0.0
     return norms
+
+
+def _add_squares(levels: Levels, first: int, last: int, sums: Vector) -> None:
+    if not levels.factors:
+        kernels.add_level_squares(levels.packed, levels.scales, first, last, sums)
+        return
+    scratch = np.empty(kernels.SUM_VALUES, np.float32)
+    for chunk, (start, stop) in enumerate(spans(last - first, kernels.SUM_VALUES)):
+        kernels.add_squares(levels.unpack(first + start, scratch[: stop - start]), sums[chunk : chunk + 1])
 
 
 def _expand(levels: Levels, first: int, last: int) -> Vector:

@@ -50,12 +50,6 @@ def remove_from_rows(values: Vector, weights: Vector, share: float) -> None:
             values[row, i] -= weights[row, i] * factor * (float32(1) if values[row, i] != 0 else for_zeros)
 
 
-@kernel(types.float32[::1], _IN, types.float32)
-def add_multiple(values: Vector, weights: Vector, factor: float32) -> None:
-    for i in range(values.size):
-        values[i] += weights[i] * factor
-
-
 @kernel(_IN, _ROWS_IN, types.int64, types.int64, types.float64[::1])
 def add_signed_rows(vector: Vector, signs: Vector, length: int, first: int, sums: npt.NDArray[np.float64]) -> None:
     """Add the columns from `first` on of `sketch.signed_sums` to `sums`. `signs` is [chunks, rows]."""

@@ -13,6 +13,7 @@ import numpy as np
 
 from isles.proto.codec import kernels, numpy_codec
 from isles.proto.codec.chunks import Bytes, Vector, rows, spans
+from isles.proto.codec.factors import Factors, overlapping, read_factors
 from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, inspect_for, unpack_into
 from isles.proto.codec.numpy_quantise import drop_small_blocks, packed_levels, read_packed
 from isles.proto.codec.parallel import run_spans
@@ -34,6 +35,7 @@ class Levels:
     """[blocks]"""
     packed: Bytes
     """[blocks, block_bytes]"""
+    factors: Sequence[Factors] = ()
 
     def check_range(self, first: int, last: int) -> None:
         """Raise ValueError unless a kernel may read the values first..last-1."""
@@ -44,6 +46,8 @@ class Levels:
         """Decode the values from index `first` on into `out`."""
         self.check_range(first, first + out.size)
         kernels.unpack(self.packed, self.scales, first, out)
+        for start, left, right, exponent in overlapping(self.factors, first, first + out.size):
+            kernels.add_product(left, right, np.float32(2.0**exponent), first - start, out)
         return out
 
     def compress(self, num_threads: int = 0) -> Encoded:
@@ -60,11 +64,17 @@ def quantise(codec: StepCodec, vector: Vector, anchor: Vector | None = None, res
 
 
 def quantise_blocks(
-    codec: StepCodec, vector: Vector, anchor: Vector | None = None, residual: Vector | None = None
+    codec: StepCodec,
+    vector: Vector,
+    anchor: Vector | None = None,
+    residual: Vector | None = None,
+    *,
+    coarseness: float = 1.0,
 ) -> tuple[Vector, Vector, Bytes]:
     """Return each block's peak, scale and packed levels, whether or not the peak is encodable."""
     peaks, scales = np.empty((2, codec.num_blocks(vector.size)), np.float32)
     packed, lift = np.empty((len(scales), codec.block_bytes), np.uint8), np.float32(codec.lift)
+    step = codec.step * coarseness
 
     def task(first: int, last: int) -> None:
         blocks = slice(first // STEP_BLOCK_VALUES, codec.num_blocks(last))
@@ -72,9 +82,7 @@ def quantise_blocks(
             vector[:0] if one is None else rows(one, blocks.start, blocks.stop, STEP_BLOCK_VALUES).reshape(-1)
             for one in (vector, anchor, residual)
         )
-        kernels.quantise(
-            values, base, carried, last - first, codec.step, lift, peaks[blocks], scales[blocks], packed[blocks]
-        )
+        kernels.quantise(values, base, carried, last - first, step, lift, peaks[blocks], scales[blocks], packed[blocks])
 
     run_spans(task, vector.size)
     return peaks, scales, packed
@@ -86,17 +94,33 @@ def read_levels(payload: Buffer, num_values: int) -> Levels | None:
     codec = packed_codec(header.codec)
     if codec is None:
         return None
-    raw = _content(payload, header).data.toreadonly()
-    return Levels(codec, num_values, read_step_scales(codec, header, raw), read_packed(codec, header, raw))
+    factors, rest = read_factors(payload, num_values)
+    raw = _content(rest, header).data.toreadonly()
+    return Levels(codec, num_values, read_step_scales(codec, header, raw), read_packed(codec, header, raw), factors)
 
 
 def accumulate(terms: Sequence[Levels], factors: Sequence[float], first: int, out: Vector, *, is_first: bool) -> None:
     """Add factor * values from index `first` on to `out`, for up to `kernels.TERMS` results of `read_levels`."""
     for term, _ in zip(terms, factors, strict=True):
         term.check_range(first, first + out.size)
+    if any(term.factors for term in terms):
+        _accumulate_unpacked(terms, factors, first, out, is_first=is_first)
+        return
     padded = [*terms, *[terms[0]] * (kernels.TERMS - len(terms))]
     packed, scales = tuple(term.packed for term in padded), tuple(term.scales for term in padded)
     kernels.accumulate(packed, scales, np.array(factors, np.float32), first, is_first, out)
+
+
+def _accumulate_unpacked(
+    terms: Sequence[Levels], factors: Sequence[float], first: int, out: Vector, *, is_first: bool
+) -> None:
+    scratch = np.empty(min(out.size, kernels.SUM_VALUES), np.float32)
+    for start, stop in spans(out.size, kernels.SUM_VALUES):
+        if is_first:
+            out[start:stop] = -0.0  # unlike 0, it keeps the sign of an added zero
+        for term, factor in zip(terms, factors, strict=True):
+            values = term.unpack(first + start, scratch[: stop - start])
+            kernels.add_multiple(out[start:stop], values, np.float32(factor))
 
 
 def decode(payload: Buffer, out: Vector, *, allow_nonfinite: bool) -> Vector:

@@ -13,6 +13,12 @@
         28     4  CRC-32 of the 28 bytes above
         32        zstd frame with content size and checksum, up to the end of the payload
 
+A contribution with `factors` has a section before that header:
+
+         0     4  magic "ISLF"
+         4     4  size of the frame that follows
+         8        zstd frame with content size and checksum
+
 `registry` has each codec's layout of the frame's content. That content is the same on every machine, but its compressed
 bytes depend on the build of zstd.
 
@@ -41,6 +47,7 @@ from isles.proto.codec.registry import (
     PlaneCodec,
     StepCodec,
     codec_named,
+    packed_codec,
     step_codec,
 )
 from isles.proto.errors import PayloadError
@@ -49,6 +56,7 @@ from isles.proto.run.codec_names import STEP_HUNDREDTHS_MAX, STEP_HUNDREDTHS_MIN
 Buffer = bytes | bytearray | memoryview
 
 MAGIC: Final = b"ISLD"
+SECTION_MAGIC: Final = b"ISLF"
 FORMAT_VERSION: Final = 1
 
 ZSTD_LEVEL: Final = 1
@@ -79,6 +87,7 @@ SCALE_EXPONENT_MAX: Final = 112
 
 _FIELDS: Final = struct.Struct("<4sBBBBHhQQ")
 _CHECKSUM: Final = struct.Struct("<I")
+_SECTION: Final = struct.Struct("<4sI")
 HEADER_BYTES: Final = _FIELDS.size + _CHECKSUM.size
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
@@ -101,7 +110,7 @@ class PayloadHeader:
     num_values: int
     raw_bytes: int
     encoded_bytes: int
-    """Size of the whole payload."""
+    """Size of the payload without its factors."""
     scale_exponent: int
 
 
@@ -164,6 +173,32 @@ def pack_planes(codec: PlaneCodec, *, num_values: int, pieces: Iterable[Buffer])
     yield frame.flush()
 
 
+def pack_section(content: bytes) -> bytes:
+    """Compress the section of a payload's factors."""
+    frame = _entropy_coder().compress(content)
+    return _SECTION.pack(SECTION_MAGIC, len(frame)) + frame
+
+
+def split_section(payload: Buffer) -> tuple[memoryview | None, memoryview]:
+    """Return the frame of a payload's factors, if it has any, and the payload of the rest."""
+    view = as_bytes_view(payload)
+    if len(view) < _SECTION.size or view[: len(SECTION_MAGIC)] != SECTION_MAGIC:
+        return None, view
+    stop = _SECTION.size + _SECTION.unpack_from(view)[1]
+    return view[_SECTION.size : stop], view[stop:]
+
+
+def unpack_section(frame: memoryview, *, bytes_max: int) -> bytes:
+    """Decompress the frame from `split_section`. Raises PayloadError."""
+    try:
+        _check_frame(frame, size := zstandard.frame_content_size(frame))
+        if size > bytes_max:
+            raise refusal(f"its factors have {size} bytes, {bytes_max} is the limit")
+        return zstandard.ZstdDecompressor(max_window_size=WINDOW_BYTES_MAX).decompress(frame, allow_extra_data=False)
+    except zstandard.ZstdError as error:
+        raise refusal(f"its factors do not decompress ({error})") from error
+
+
 def _entropy_coder(num_threads: int = 0) -> zstandard.ZstdCompressor:
     parameters = zstandard.ZstdCompressionParameters.from_level(
         ZSTD_LEVEL,
@@ -187,9 +222,9 @@ def _header(codec: Codec, num_values: int, scale_exponent: int, raw_bytes: int) 
 def inspect(payload: Buffer) -> PayloadHeader:
     """Parse and validate the payload and zstd headers without decompressing.
 
-    Raises PayloadError if they contradict each other, the codec registry or the limits.
+    Raises PayloadError if they contradict each other, the codec registry or the limits. Factors are skipped.
     """
-    view = as_bytes_view(payload)
+    section, view = split_section(payload)
     if len(view) <= HEADER_BYTES:
         raise refusal(f"{len(view)} bytes are too few for a header and a frame")
     magic, format_version, codec_id, codec_version, reserved, parameter, exponent, num_values, raw_bytes = (
@@ -204,6 +239,8 @@ def inspect(payload: Buffer) -> PayloadHeader:
     if reserved:
         raise refusal(f"its reserved byte is {reserved} instead of 0 (codec parameter {parameter})")
     codec = _codec_of(codec_id, codec_version, parameter)
+    if section is not None and not packed_codec(codec.name):
+        raise refusal(f"codec {codec.name} takes no factors")
     exponents = range(1) if isinstance(codec, PlaneCodec) else range(SCALE_EXPONENT_MIN, SCALE_EXPONENT_MAX + 1)
     if exponent not in exponents:
         raise refusal(f"the scale exponent {exponent} is outside {exponents[0]}..{exponents[-1]}")

@@ -21,6 +21,7 @@ from numpy import float32, float64, int32, uint32
 
 from isles.proto.codec.chunks import Bytes, Vector
 from isles.proto.codec.compilation import inner, kernel, prefetch_line
+from isles.proto.codec.factors import Integers
 from isles.proto.codec.numpy_quantise import SQUARES_SAFE_MAX, SQUARES_SAFE_MIN
 from isles.proto.codec.registry import STEP_BLOCK_VALUES as BLOCK
 from isles.proto.codec.registry import STEP_SCALE_BITS
@@ -45,6 +46,7 @@ _IN: Final = types.Array(types.float32, 1, "C", readonly=True)
 _OUT: Final = types.Array(types.float32, 1, "C")
 _ROWS_OUT: Final = types.Array(types.float32, 2, "C")
 _BYTES_IN: Final = types.Array(types.uint8, 2, "C", readonly=True)
+_INTEGERS: Final = types.Array(types.int8, 2, "C", readonly=True)
 _BYTES_OUT: Final = types.Array(types.uint8, 2, "C")
 
 
@@ -215,6 +217,36 @@ def accumulate(
                 for i in range(part.size):
                     part[i] += source[i] * factor
         done += part.size
+
+
+@kernel(_OUT, _IN, types.float32)
+def add_multiple(values: Vector, weights: Vector, factor: float32) -> None:
+    for i in range(values.size):
+        values[i] += weights[i] * factor
+
+
+@kernel(_INTEGERS, _INTEGERS, types.float32, types.int64, _OUT)
+def add_product(left: Integers, right: Integers, unit: float32, skipped: int, out: Vector) -> None:
+    """Add unit * left @ right, from its flat index `skipped` on, to `out`. A negative index skips values of `out`."""
+    (rank, width), groups = right.shape, -(-len(right) // 4)
+    scaled, weights = np.zeros((groups, 4, width), float32), np.zeros((groups, 4), float32)
+    for number in range(rank):
+        for i in range(width):
+            scaled[number // 4, number % 4, i] = float32(right[number, i]) * unit
+    sums = np.empty(width, float32)
+    for row in range(len(left)):
+        for number in range(rank):
+            weights[number // 4, number % 4] = left[row, number]
+        sums[:] = 0
+        for group in range(groups):
+            a, b, c, d = weights[group, 0], weights[group, 1], weights[group, 2], weights[group, 3]
+            for i in range(width):
+                pair = a * scaled[group, 0, i] + b * scaled[group, 1, i]
+                sums[i] += pair + (c * scaled[group, 2, i] + d * scaled[group, 3, i])
+        at = row * width - skipped
+        part, source = out[max(0, at) : max(0, at + width)], sums[max(0, -at) :]
+        for i in range(part.size):
+            part[i] += source[i]
 
 
 @kernel(types.Array(types.uint8, 1, "C", readonly=True), _IN, _OUT)

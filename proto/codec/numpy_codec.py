@@ -13,6 +13,7 @@ import numpy as np
 
 from isles.proto.codec import numpy_quantise
 from isles.proto.codec.chunks import Bytes, Fill, Vector, fill_nothing, rows, spans
+from isles.proto.codec.factors import add_products, read_factors
 from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, inspect, pack, pack_planes, refusal, unpack
 from isles.proto.codec.numpy_quantise import decode_steps, encode_steps
 from isles.proto.codec.registry import (
@@ -55,7 +56,8 @@ def encode_with_stats(name: str, values: Vector, fill: Fill = fill_nothing, *, i
 
 def decode(payload: Buffer, *, num_values: int, out: Vector | None = None, allow_nonfinite: bool = False) -> Vector:
     """Compute the reference result of `dispatch.decode`."""
-    header, raw = unpack(payload, num_values=num_values)
+    factors, rest = read_factors(payload, num_values)
+    header, raw = unpack(rest, num_values=num_values)
     out = checked_output(out, num_values)
     codec = codec_named(header.codec)
     if isinstance(codec, StepCodec):
@@ -64,13 +66,15 @@ def decode(payload: Buffer, *, num_values: int, out: Vector | None = None, allow
         _decode_blocks(codec, header, raw, out)
     else:
         _decode_planes(codec, raw, allow_nonfinite, out)
-    return out
+    return add_products(factors, 0, out)
 
 
 def decode_parts(payload: Buffer, *, num_values: int) -> Iterator[tuple[int, Vector]]:
     """Yield (offset, values). With packed step codecs, each part overwrites the last; others have a single part."""
     if codec := packed_codec(inspect(payload).codec):
-        yield from numpy_quantise.decode_parts(codec, *unpack(payload, num_values=num_values))
+        factors, rest = read_factors(payload, num_values)
+        for start, part in numpy_quantise.decode_parts(codec, *unpack(rest, num_values=num_values)):
+            yield start, add_products(factors, start, part)
     else:
         yield 0, decode(payload, num_values=num_values)
 

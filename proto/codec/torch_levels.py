@@ -45,14 +45,14 @@ class Blocks(NamedTuple):
     """[blocks, block_bytes] uint8"""
 
 
-def quantise(codec: StepCodec, values: Tensor) -> Blocks:
-    """Quantise `values` ([n] float32), which may be overwritten."""
+def quantise(codec: StepCodec, values: Tensor, coarseness: Tensor | float = 1.0) -> Blocks:
+    """Quantise `values` ([n] float32), which may be overwritten. The scalar `coarseness` multiplies the steps."""
     if values.is_cpu:
-        return Blocks(*map(torch.from_numpy, _quantise_on_host(codec, values.numpy())))
+        return Blocks(*map(torch.from_numpy, _quantise_on_host(codec, values.numpy(), float(coarseness))))
     missing = -len(values) % STEP_BLOCK_VALUES
     rows = (functional.pad(values, (0, missing)) if missing else values).view(-1, STEP_BLOCK_VALUES)
     peaks = torch.linalg.vector_norm(rows, torch.inf, dim=1)
-    scales = _choose_scales(codec, rows, peaks, missing)
+    scales = _choose_scales(codec, rows, peaks, missing, coarseness)
     rows *= scales.reciprocal().nan_to_num_(posinf=0.0)[:, None]
     rows.add_(rows.sign(), alpha=codec.lift).clamp_(-codec.level_max, codec.level_max)
     digits = rows.to(torch.int8).view(len(rows), codec.codes_per_byte, -1).unbind(1)
@@ -62,21 +62,21 @@ def quantise(codec: StepCodec, values: Tensor) -> Blocks:
     return Blocks(peaks, scales, packed.view(torch.uint8).add_(codec.alphabet // 2))
 
 
-def _quantise_on_host(codec: StepCodec, values: Vector) -> tuple[Vector, Vector, Bytes]:
+def _quantise_on_host(codec: StepCodec, values: Vector, coarseness: float) -> tuple[Vector, Vector, Bytes]:
     if uses_kernels(values.size):
         from isles.proto.codec.compiled_codec import quantise_blocks
 
-        return quantise_blocks(codec, values)
+        return quantise_blocks(codec, values, coarseness=coarseness)
     with np.errstate(all="ignore"):  # `compress` reports values that cannot be encoded
         peaks, energies = measure(values)
-        scales = choose_step_scales(codec, peaks, energies, values.size)
+        scales = choose_step_scales(codec, peaks, energies * coarseness**2, values.size)
         return peaks, scales, np.concatenate(list(quantise_vector(codec, values, scales)))
 
 
-def _choose_scales(codec: StepCodec, rows: Tensor, peaks: Tensor, missing: int) -> Tensor:
+def _choose_scales(codec: StepCodec, rows: Tensor, peaks: Tensor, missing: int, coarseness: Tensor | float) -> Tensor:
     """Follow `choose_step_scales`. Relative to its peak, a block's squares neither overflow nor vanish."""
     wanted = torch.linalg.vector_norm(rows / peaks.clamp_min(TINY)[:, None], dim=1)
-    wanted *= codec.step / STEP_BLOCK_VALUES**0.5
+    wanted *= coarseness * (codec.step / STEP_BLOCK_VALUES**0.5)
     if missing:
         wanted[-1:].mul_((STEP_BLOCK_VALUES / (STEP_BLOCK_VALUES - missing)) ** 0.5)
     scales = torch.where(wanted > 1, peaks / STEP_FLAT_LEVEL, wanted.clamp_min(0.5 / codec.level_max).mul_(peaks))
@@ -120,7 +120,7 @@ def compress(codec: StepCodec, num_values: int, blocks: Blocks) -> Encoded:
 
 
 def decompress(codec: StepCodec, payload: Buffer, num_values: int) -> tuple[Vector, Bytes]:
-    """Return the scales and packed levels of a payload of this codec. Raises PayloadError."""
+    """Return the scales and packed levels of a payload of this codec, without factors. Raises PayloadError."""
     header = inspect_for(payload, num_values)
     raw = np.empty(header.raw_bytes, np.uint8).data
     unpack_into(payload, header, raw)

@@ -63,6 +63,11 @@ NAME_CHARACTERS_MAX: Final = 256
 DIMENSIONS_MAX: Final = 16
 """Maximum tensor rank, above what real models use."""
 
+STACKED_SIZE_MIN: Final = 32
+"""A tensor of three dimensions whose last is this long is a stack of matrices, such as experts, not a convolution.
+Stored versions depend on it: never change it.
+"""
+
 VALUES_MAX: Final = 1 << 42
 """Maximum values per tensor and per model: above any existing model, and far below offset overflow."""
 
@@ -200,6 +205,12 @@ class TensorSlice:
     def is_buffers(self) -> bool:
         """Whether the tensor belongs in the buffer fragment."""
         return self.role in BUFFER_ROLES
+
+    @property
+    def num_columns(self) -> int:
+        """The width of the tensor's matrix, or of each in a stack. A vector is one column."""
+        is_stack = len(self.shape) == 3 and self.shape[-1] >= STACKED_SIZE_MIN
+        return self.shape[-1] if is_stack else math.prod(self.shape[1:])
 
 
 @dataclass(frozen=True)

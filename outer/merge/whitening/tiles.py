@@ -29,7 +29,7 @@ import numpy.typing as npt
 from isles.proto.codec.chunks import Vector
 from isles.proto.codec.parallel import TASK_VALUES, run_all
 from isles.proto.codec.sums import sum_of_squares
-from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.manifest import STACKED_SIZE_MIN, TensorSlice
 
 Matrix = npt.NDArray[np.float64]
 
@@ -45,8 +45,6 @@ SHRINK: Final = 1 / (1 + 2 * DAMPING)
 """Keeps the largest eigenvalue of a Gram matrix below 1 despite damping and rounding."""
 ITERATIONS: Final = 7
 """Enough to bring the worst possible tile within 0.1 % of the exact result."""
-STACKED_SIZE_MIN: Final = 32
-"""A tensor of three dimensions whose last is this long is a stack of matrices, such as experts, not a convolution."""
 OUTPUT_LAYER: Final = re.compile(r"(^|\.)(head|lm_head|classifier|router|gate)\.")
 """Names of layers whose rows score separate choices. Like an embedding's, they move with each choice's frequency."""
 ROUNDER: Final = 1.5 * 2.0**30

@@ -51,7 +51,7 @@ def encode_delta(command: Taken | Quantised, flat: FlatModel) -> Encoded | None:
         residual = None if command.delta.residual is None else command.delta.residual.numpy()
         vectors = command.theta.numpy(), command.delta.anchor.numpy(), residual
         decay = confirm_decay(command.take.decay, flat.manifest, fragment, *vectors)
-        encoded = encode_contribution(codec, *vectors)
+        encoded = (command.directions.encode if command.directions else encode_contribution)(codec, *vectors)
     if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
         return None
     return Encoded(_contribution(command.take, codec, encoded.payload, decay), encoded.payload)

@@ -53,6 +53,12 @@ def join_ranks(ranks: Iterable[StepDecay]) -> StepDecay:
     return {slot: sum(own) / len(own) for slot, own in amounts.items()}
 
 
+def shares_of(decay: Decay, num_tensors: int) -> list[float]:
+    """Return the share that the decay took of each of a fragment's tensors."""
+    shares = [-math.expm1(-amount) for amount in decay[:num_tensors]]
+    return shares + [0.0] * (num_tensors - len(shares))
+
+
 def report_of(decay: Decay) -> str:
     """Return `Contribution.decay`."""
     return pack_decay([-math.expm1(-amount) for amount in decay])

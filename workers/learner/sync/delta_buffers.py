@@ -13,6 +13,7 @@ of memory: its correction overwrites the old anchor, unless that still has a rea
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from threading import Lock
@@ -33,7 +34,9 @@ from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.devices.pinned import allocate_plain
 from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
 from isles.workers.learner.sync.changing_buffers import ChangingBuffers
+from isles.workers.learner.sync.decay import shares_of
 from isles.workers.learner.sync.delta import PendingDelta, Replace
+from isles.workers.learner.sync.directions import Directions
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.sync.parts import Quantised
 from isles.workers.learner.tensors.flat import FlatModel, FlatViews
@@ -69,6 +72,8 @@ class Taken:
     """A snapshot of the pending delta."""
     theta: torch.Tensor
     """A private copy of the live parameters, [num_values] float32 on the host. Encoding may overwrite it."""
+    directions: Directions | None = None
+    """What separates the factors of a fragment of parameters."""
 
 
 class _FragmentLock:
@@ -109,6 +114,7 @@ class DeltaBuffers:
         """The buffers that are sent as values."""
         self._averaged: dict[int, AveragedBuffers] = {}
         self._changing: ChangingBuffers | None = None
+        self._directions: dict[int, Directions] = {}
 
     def use_features(self, features: Sequence[str], manifest: Manifest) -> None:
         """Adopt the features of the run record. Call before any delta is opened."""
@@ -226,9 +232,14 @@ class DeltaBuffers:
 
     def take(self, instruction: SubmitDelta, codec: str) -> Taken | Quantised:
         """Take what another thread needs to encode a contribution. The parameters may change once this returns."""
-        delta = self.borrow(instruction.id)
+        fragment, delta = instruction.fragment, self.borrow(instruction.id)
+        places = self._flat.places(fragment)
+        if fragment not in self._directions and not places[0].is_buffers:
+            self._directions[fragment] = Directions.of_fragment(places, self._flat.parameters(fragment))
+        if directions := self._directions.get(fragment):
+            directions.observe(codec, shares_of(instruction.decay, len(places)))
         theta = allocate_plain(delta.anchor.nbytes).view(torch.float32)
-        return Taken(instruction, codec, delta, self._flat.gather(instruction.fragment, theta))
+        return Taken(instruction, codec, delta, self._flat.gather(fragment, theta), directions)
 
     def borrow(self, named: ContributionId) -> PendingDelta[torch.Tensor]:
         """Return a snapshot to encode as contribution `named`. It stays unchanged until `release`."""
@@ -245,7 +256,8 @@ class DeltaBuffers:
 
         Return a possibly last reference to a large buffer, so that another thread can free it.
         """
-        with self._locks[fragment]:
+        directions = self._directions.get(fragment)
+        with self._locks[fragment], directions.following() if directions else nullcontext():
             delta, correction = self._deltas[fragment], self._corrections.pop(fragment, None)
             if fragment in self._averaged:
                 self._averaged[fragment].follow(delta)
@@ -261,6 +273,8 @@ class DeltaBuffers:
         """Set the live parameters to the anchor and discard the unmerged work."""
         with self._locks[fragment]:
             self._corrections.pop(fragment, None)
+            if directions := self._directions.get(fragment):
+                directions.forget()
             self._flat.scatter(fragment, self._deltas[fragment].reset().values)
             if fragment in self._averaged:
                 self._averaged[fragment].reset(self._deltas[fragment].version)

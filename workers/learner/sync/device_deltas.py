@@ -8,7 +8,6 @@ those anchors. Buffers are small and irregular, and stay with `DeltaBuffers`.
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,6 +21,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
+from isles.workers.learner.sync.decay import shares_of
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.delta_buffers import UPDATES_MAX, DeltaBuffers, Taken
 from isles.workers.learner.sync.events import SubmitDelta
@@ -133,8 +133,7 @@ class DeviceDeltas(DeltaBuffers):
             delta = self._deltas[fragment]
             delta.open = instruction.id
         number, num_tensors = next(self._numbers), len(self._flat.fragments[fragment].tensor_names)
-        shares = [-math.expm1(-amount) for amount in instruction.decay[:num_tensors]]
-        self.parts.submit(fragment, number, codec, shares + [0.0] * (num_tensors - len(shares)))
+        self.parts.submit(fragment, number, codec, shares_of(instruction.decay, num_tensors))
         return Quantised(instruction, codec, self.parts, number, delta.anchor, num_tensors)
 
     def follow(self, fragment: int, *, is_own: bool) -> object:

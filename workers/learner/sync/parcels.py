@@ -1,8 +1,8 @@
 """Lay out the bytes that a round copies between the host and a process's device.
 
-    to the device     for each window: the scales and levels of its blocks, or else its decoded values
+    to the device     for each window: the scales and levels of its blocks and its factors, or else its decoded values
     from the device   a checksum of the anchor, and the still rows of each tensor;
-                      for each window that the process owns: its quantised blocks, or else its delta
+                      for each window that the process owns: its quantised blocks and factors, or else its delta
 
 A window travels as levels if it has whole blocks and the codec packs them, except to a CPU.
 All of this runs on the host.
@@ -11,22 +11,26 @@ All of this runs on the host.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from itertools import batched, chain, starmap
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from isles.proto.codec import torch_codec
+from isles.proto.codec.factors import Factors, add_products, overlapping, read_factors, with_factors
 from isles.proto.codec.frame import Buffer, Encoded, inspect
 from isles.proto.codec.registry import STEP_BLOCK_VALUES as BLOCK
 from isles.proto.codec.registry import StepCodec, packed_codec
 from isles.proto.codec.torch_codec import HOST
+from isles.proto.codec.torch_factors import DeviceFactors, choose_rank
 from isles.proto.codec.torch_levels import Blocks, compress, decode_on_host, decompress, dequantise, quantise
 from isles.workers.learner.devices.host_memory import ALIGNMENT_BYTES
 from isles.workers.learner.devices.pinned import Parcel
+from isles.workers.learner.sync.directions import matrices_of, sends_factors
 from isles.workers.learner.tensors.windows import Piece, Window
 
 Spec = tuple[torch.dtype, tuple[int, ...]]
@@ -53,7 +57,33 @@ def _levels(codec: StepCodec, window: Window) -> list[Spec]:
     return [(torch.float32, (len(window.blocks),)), (torch.uint8, (len(window.blocks), codec.block_bytes))]
 
 
+def _factors(rows: int, columns: int, rank: int) -> list[Spec]:
+    return [(torch.int8, (rows, rank)), (torch.int8, (rank, columns)), (torch.int8, (1,))]
+
+
+def _as_factors(tensors: Sequence[Tensor]) -> list[DeviceFactors]:
+    return [DeviceFactors(*three) for three in batched(tensors, len(DeviceFactors._fields), strict=True)]
+
+
 # -------------------------------------------------------------------------------------------------------- to the device
+
+
+class _Overlap(NamedTuple):
+    """The rows of a payload's factors that a window holds, and where their values lie in both."""
+
+    factors: Factors
+    in_product: slice
+    in_window: slice
+
+
+def _overlaps(all_factors: Sequence[Factors], window: Window) -> Iterator[_Overlap]:
+    offset = 0
+    for start, stop in window.spans:
+        for one in overlapping(all_factors, start, stop):
+            first, last = max(start, one.start), min(stop, one.stop)
+            in_window = slice(offset + first - start, offset + last - start)
+            yield _Overlap(one, slice(first - one.start, last - one.start), in_window)
+        offset += stop - start
 
 
 @dataclass(slots=True)
@@ -63,6 +93,17 @@ class Received:
     codec: StepCodec | None
     layout: Layout
     parcel: Parcel
+    overlaps: Sequence[Sequence[_Overlap]]
+    """For each window. The factors are not negated."""
+
+    def values(self, at: int, window: Window, group: Sequence[Tensor]) -> Tensor:
+        """Decode window number `at` on the device, given its group there."""
+        if self.codec is None or len(group) == 1:
+            return group[0]
+        values = dequantise(self.codec, *group[:2])[: window.size]
+        for overlap, factors in zip(self.overlaps[at], _as_factors(group[2:]), strict=True):
+            values[overlap.in_window].sub_(factors.product().view(-1)[overlap.in_product])
+        return values
 
 
 def receive(
@@ -70,15 +111,21 @@ def receive(
 ) -> Received:
     """Take these windows out of a fragment's payload. For the host, decode them all now. Raises PayloadError."""
     codec = packed_codec(inspect(payload).codec)
-    layout = Layout(
-        _levels(codec, one) if codec and one.spans and not is_for_host else [(torch.float32, (one.size,))]
-        for one in windows
-    )
-    received = Received(codec, layout, allocate(layout.size_bytes))
-    groups = zip(windows, layout.views(received.parcel.memory), strict=True)
+    all_factors, payload = read_factors(payload, num_values)
+    overlaps = [list(_overlaps(all_factors, window)) for window in windows]
+
+    def specs(window: Window, held: Sequence[_Overlap]) -> list[Spec]:
+        if not codec or not window.spans or is_for_host:
+            return [(torch.float32, (window.size,))]
+        shapes = ((len(one.factors.left), *one.factors.right.shape[::-1]) for one in held)
+        return [*_levels(codec, window), *chain.from_iterable(starmap(_factors, shapes))]
+
+    layout = Layout(map(specs, windows, overlaps, strict=True))
+    received = Received(codec, layout, allocate(layout.size_bytes), overlaps)
+    groups = zip(windows, overlaps, layout.views(received.parcel.memory), strict=True)
     if codec is None:
         values = torch_codec.decode(payload, num_values=num_values).neg_()
-        for window, (out,) in groups:
+        for window, _, (out,) in groups:
             _fill(window, out, lambda piece: piece.in_fragment(values))
         return received
     scales, packed = decompress(codec, payload, num_values)
@@ -87,14 +134,19 @@ def receive(
     def decode(piece: Piece) -> Tensor:
         first, last = piece.span[0] // BLOCK, -(-piece.span[1] // BLOCK)
         values = dequantise(codec, torch.from_numpy(scales[first:last]), torch.from_numpy(packed[first:last]))
+        add_products(map(Factors.negated, all_factors), first * BLOCK, values.numpy())
         return piece.in_fragment(values, first * BLOCK)
 
-    for window, outs in groups:
+    for window, held, outs in groups:
         if window.spans and is_for_host:
             decode_on_host(codec, scales[window.blocks], packed[window.blocks], outs[0].numpy())
+            for factors, in_product, in_window in held:
+                add_products([factors.negated()], factors.start + in_product.start, outs[0].numpy()[in_window])
         elif window.spans:
             np.take(scales, window.blocks, out=outs[0].numpy(), mode="clip")  # this mode needs no temporary
             np.take(packed, window.blocks, axis=0, out=outs[1].numpy(), mode="clip")
+            for out, value in zip(outs[2:], chain.from_iterable(one.factors[1:] for one in held), strict=True):
+                out.numpy()[:] = value
         else:
             _fill(window, outs[0], decode)
     return received
@@ -118,6 +170,8 @@ def contribution_layout(codec_name: str, num_tensors: int, windows: Sequence[Win
     for window in windows:
         levels = _levels(codec, window) if codec and window.spans else None
         groups.append([levels[0], *levels] if levels else [(dtype, (window.size,))])
+        for matrix in matrices_of(window) if sends_factors(codec_name) else ():
+            groups[-1] += _factors(*matrix.shape, choose_rank(*matrix.shape))
     return Layout(groups)
 
 
@@ -151,18 +205,20 @@ class Assembly:
             return torch_codec.encode_with_stats(self._codec_name, self._deltas()[: self._num_values])
         count = codec.num_blocks(self._num_values)
         arrays = (*np.empty((2, count), np.float32), np.empty((count, codec.block_bytes), np.uint8))
-        is_loose = np.ones(count, np.bool_)
+        is_loose, all_factors = np.ones(count, np.bool_), []
         for window, group in self._groups:
             if window.spans:
                 is_loose[window.blocks] = False
-                for array, part in zip(arrays, group, strict=True):
+                for array, part in zip(arrays, group, strict=False):
                     array[window.blocks] = part.numpy()
+                pairs = zip(_as_factors(group[len(arrays) :]), matrices_of(window), strict=False)
+                all_factors += [factors.on_host(matrix.piece.span[0]) for factors, matrix in pairs]
         if is_loose.any():
             values = torch.from_numpy(self._deltas().numpy().reshape(-1, BLOCK)[is_loose]).view(-1)
             padding = -self._num_values % BLOCK if is_loose[-1] else 0
             for array, part in zip(arrays, quantise(codec, values[: len(values) - padding]), strict=True):
                 array[is_loose] = part.numpy()
-        return compress(codec, self._num_values, Blocks(*map(torch.from_numpy, arrays)))
+        return with_factors(compress(codec, self._num_values, Blocks(*map(torch.from_numpy, arrays))), all_factors)
 
     def _deltas(self) -> Tensor:
         """Return whole blocks in which the values that were not quantised are set. The others take no memory."""

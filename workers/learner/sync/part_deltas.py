@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Final
 
 import torch
@@ -25,7 +26,7 @@ from isles.proto.codec.dispatch import uses_kernels
 from isles.proto.codec.frame import Buffer
 from isles.proto.codec.registry import packed_codec
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.codec.torch_levels import dequantise, quantise
+from isles.proto.codec.torch_levels import quantise
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.devices import room
@@ -153,10 +154,11 @@ class PartDeltas:
             totals = torch.zeros(num_tensors + 1, dtype=torch.int32, device=self.device)
             taken = upload(torch.tensor(shares, dtype=torch.float32, device=HOST), self.device) if any(shares) else None
         for state, outs in zip(states, groups, strict=True):
+            state.directions.observe(codec_name, shares)
             with side.buffer() if side else nullcontext() as buffer:
                 theta = state.read(buffer)
                 with side.running() if side else nullcontext():
-                    write = partial(_write, state.window, codec_name, self._delta(state, theta, taken, totals), outs)
+                    write = partial(_write, state, codec_name, self._delta(state, theta, taken, totals), outs)
                     if self.device == HOST:
                         self._deferred.setdefault(number, []).append(partial(write, non_blocking=False))
                     else:
@@ -191,10 +193,8 @@ class PartDeltas:
         side = self._side if self._rule.is_rebased(is_own=is_own) else None
 
         def decoded(at: int, count: int) -> Iterator[Tensor]:
-            size = states[at].window.size
             for term, group in zip(terms[:count], groups, strict=False):
-                parts = [fetch(one, self.device) for one in group[at]]
-                yield dequantise(term.codec, *parts)[:size] if term.codec and len(parts) > 1 else parts[0]
+                yield term.values(at, states[at].window, [fetch(one, self.device) for one in group[at]])
 
         if self._side is not None and (side is None or any(one.residual is not None for one in states)):
             self._side.join()
@@ -222,11 +222,12 @@ class PartDeltas:
                 anchor -= negated
             residual = negated if residual is None else negated.add_(residual)
         delta = replace(self._rule, anchor=self._rule.anchor if anchor is None else anchor, residual=residual)
-        match delta.follow(state.read, is_own=is_own):
-            case Subtract(correction):
-                state.subtract(correction)
-            case Replace(values):
-                state.write(values)
+        with state.directions.following():
+            match delta.follow(state.read, is_own=is_own):
+                case Subtract(correction):
+                    state.subtract(correction)
+                case Replace(values):
+                    state.write(values)
         if anchor is not None and state.anchor is not None:
             store(state.anchor, anchor)
         self._keep_residual(state, delta.residual)
@@ -243,6 +244,7 @@ class PartDeltas:
         """Replace a fragment's anchor and residual. A process that needs no anchor may be given none."""
         self._join()
         for state in self._states[fragment]:
+            state.directions.forget()
             if state.window.is_owned or self.needs_all_anchors:
                 state.anchor = self._keep(_joined(state.window, anchor), state.anchor)
             self._keep_residual(state, None if residual is None else _joined(state.window, residual))
@@ -316,10 +318,13 @@ class PartDeltas:
         return old
 
 
-def _write(window: Window, codec_name: str, delta: Tensor, outs: Sequence[Tensor], *, non_blocking: bool) -> None:
+def _write(state: WindowState, codec_name: str, delta: Tensor, outs: Sequence[Tensor], *, non_blocking: bool) -> None:
     """Fill a window's group of `contribution_layout`."""
-    codec = packed_codec(codec_name)
-    for out, result in zip(outs, quantise(codec, delta) if codec and window.spans else [delta], strict=True):
+    results = [delta]
+    if (codec := packed_codec(codec_name)) and state.window.spans:
+        factors, coarseness = state.directions.separate(codec_name, delta)
+        results = [*quantise(codec, delta, coarseness), *chain.from_iterable(factors)]
+    for out, result in zip(outs, results, strict=True):
         out.copy_(result.to(out.dtype), non_blocking=non_blocking)
 
 

@@ -13,6 +13,7 @@ from isles.proto.codec.torch_codec import HOST
 from isles.workers.learner import private_names
 from isles.workers.learner.devices.pinned import allocate_plain
 from isles.workers.learner.devices.uploads import upload
+from isles.workers.learner.sync.directions import Directions
 from isles.workers.learner.sync.still_rows import ROW_VALUES, still_rows
 from isles.workers.learner.tensors.dtensors import box_shape
 from isles.workers.learner.tensors.slots import Operands, TensorSlot, read_exact, subtract_exact, write_exact
@@ -36,6 +37,7 @@ class WindowState:
         self._device = device
         self._is_rounded = any(slot.is_rounded for slot in self._slots)
         self._samples = [_Samples(views, device) for views in _sample_views(window)] if window.is_owned else []
+        self.directions = Directions(window, lambda piece: piece.in_held(slots[piece.place.name].live), device)
 
     def read(self, buffer: Tensor | None = None) -> Tensor:
         """Return the exact values, in the start of `buffer` if it is given."""

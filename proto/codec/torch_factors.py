@@ -1,0 +1,92 @@
+"""Find and apply the `factors` of a matrix on the device that holds it. Nothing here waits for that device."""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from isles.proto.codec.factors import EXPONENT_MAX, EXPONENT_MIN, MATRIX_VALUES_MIN, RANK_MAX, Factors
+
+VALUES_PER_INTEGER: Final = 16
+"""Values of a matrix for each integer of its factors. These then take about 0.2 bits per value."""
+BITS_PER_INTEGER: Final = 3.5
+LEVEL: Final = 4.0
+"""Root mean square of the first direction's integers in the longer factor. The shorter one can afford more."""
+LEVEL_MAX: Final = 24.0
+ITERATIONS: Final = 2
+
+
+class DeviceFactors(NamedTuple):
+    """`Factors` as int8 tensors, with the exponent in one of shape [1]."""
+
+    left: Tensor
+    right: Tensor
+    exponent: Tensor
+
+    def on_host(self, start: int) -> Factors:
+        return Factors(start, self.left.numpy(), self.right.numpy(), int(self.exponent))
+
+    def product(self) -> Tensor:
+        """Return the matrix that they stand for. It is exact even where torch multiplies in TF32 or bfloat16."""
+        with torch.autocast(self.left.device.type, enabled=False):
+            return self.left.float() @ self._scaled_right()
+
+    def subtract_from(self, matrix: Tensor) -> None:
+        """Subtract the product in place, without a temporary. The rounding may depend on the device."""
+        matrix.addmm_(self.left.float(), self._scaled_right(), alpha=-1)
+
+    def _scaled_right(self) -> Tensor:
+        return self.right * self.exponent.to(torch.int32).add_(127).bitwise_left_shift_(23).view(torch.float32)
+
+
+def choose_rank(rows: int, columns: int) -> int:
+    """Return how many directions of such a matrix are sent apart, which is 0 for a small or thin one."""
+    if rows * columns < MATRIX_VALUES_MIN:
+        return 0
+    return min(RANK_MAX, round(rows * columns / (rows + columns) / VALUES_PER_INTEGER))
+
+
+def factor_bits(rows: int, columns: int) -> float:
+    """Return the usual size of such a matrix's factors, after compression."""
+    return BITS_PER_INTEGER * choose_rank(rows, columns) * (rows + columns)
+
+
+def find_factors(matrix: Tensor, is_wanted: Tensor) -> DeviceFactors:
+    """Find a float32 matrix's leading directions by subspace iteration.
+
+    Both factors get the square root of each singular value, so a weak direction takes few bits. A row or column of
+    zeros stays zero. The factors are zero unless the scalar `is_wanted` is true, and the matrix is finite and moderate.
+    """
+    (rows, columns), rank = matrix.shape, choose_rank(*matrix.shape)
+    with torch.autocast(matrix.device.type, enabled=False):
+        right = matrix[:: rows // rank][:rank].T
+        for _ in range(ITERATIONS):
+            right = torch.linalg.qr(matrix.T @ _bounded(matrix @ _bounded(right))).Q
+        left = matrix @ right
+    peak = torch.linalg.vector_norm(left, torch.inf)
+    lengths = torch.linalg.vector_norm(left.div_(peak), dim=0)
+    longest = lengths.amax()
+
+    left_norm, right_norm = (_integer_norm(size, max(rows, columns)) for size in (rows, columns))
+    wanted = (peak * longest / (left_norm * right_norm)).log2()
+    exponent = wanted.round()
+    is_valid = is_wanted & (exponent >= EXPONENT_MIN) & (exponent <= EXPONENT_MAX)
+    shares = (lengths / longest * (wanted - exponent).exp2()).sqrt() * is_valid
+    left, right = left.mul_(shares / lengths * left_norm), right * (shares * right_norm)
+    return DeviceFactors(_integers(left), _integers(right.T), _integers((exponent * is_valid).reshape(1)))
+
+
+def _integer_norm(size: int, longer_size: int) -> float:
+    return math.sqrt(size) * min(LEVEL_MAX, LEVEL * math.sqrt(longer_size / size))
+
+
+def _bounded(thin: Tensor) -> Tensor:
+    """Scale to a peak of 1, so that the next product neither overflows nor vanishes."""
+    return thin / torch.linalg.vector_norm(thin, torch.inf).clamp_min(torch.finfo(torch.float32).tiny)
+
+
+def _integers(values: Tensor) -> Tensor:
+    return values.nan_to_num_(0.0, 0.0, 0.0).round_().clamp_(-127, 127).to(torch.int8).contiguous()
