@@ -53,6 +53,12 @@ def count(paths: Sequence[Path]) -> Counter[bytes]:
     return Counter(pieces(paths))
 
 
+def choose_vocabulary(counts: Counter[bytes], num_entries: int) -> dict[bytes, int]:
+    """Return piece -> token, for all bytes and the most frequent longer pieces."""
+    entries = [bytes([byte]) for byte in range(256)] + [piece for piece, _ in counts.most_common() if piece[1:]]
+    return {piece: token for token, piece in enumerate(entries[:num_entries])}
+
+
 def encode(vocabulary: Mapping[bytes, int], paths: Sequence[Path]) -> bytes:
     @cache
     def spell(piece: bytes) -> bytes:
@@ -77,8 +83,7 @@ def main() -> None:
         counts: Counter[bytes] = Counter()
         for part in apply(count, divide(training)):
             counts.update(part)
-        entries = [bytes([byte]) for byte in range(256)] + [piece for piece, _ in counts.most_common() if piece[1:]]
-        vocabulary = {piece: token for token, piece in enumerate(entries[:num_entries])}
+        vocabulary = choose_vocabulary(counts, num_entries)
         for name, files in (("train", training), ("validation", paths[::VALIDATION_EVERY])):
             (folder / f"{name}.bin").write_bytes(b"".join(apply(partial(encode, vocabulary), divide(files))))
     num_tokens = (folder / "train.bin").stat().st_size // 2

@@ -44,6 +44,7 @@ from benchmarks.quality.elastic import ElasticSimulator, ReplacingSimulator, Res
 from benchmarks.quality.images import SKEW, ImageTask
 from benchmarks.quality.momentum import MomentumTask
 from benchmarks.quality.problems import BATCH_SIZE, PROBLEMS, ProblemTask
+from benchmarks.quality.vocabulary import TABLES, VocabularyTask
 from benchmarks.quality.weighted_sites import WeightedSimulator
 from isles.outer.screening.outliers import Limits
 from isles.proto.errors import NonFiniteError, RangeError
@@ -126,6 +127,8 @@ def make_task(trial: Trial, sources: Sources) -> Task:
         kind = AdapterTask if workload.data == "adapters" else FineTuningTask
         task = gpt_task(sources.text, trial.rate, workload.optimizer, **changes)
         return cast("Task", kind(task, pretrained_gpt(sources.code)))
+    if workload.data in TABLES:
+        return cast("Task", VocabularyTask(sources.code, LearningRateSchedule(trial.rate), TABLES[workload.data]))
     if workload.data in PROBLEMS:
         schedule, batch_size = LearningRateSchedule(trial.rate), workload.batch_size or BATCH_SIZE
         return cast("Task", ProblemTask(PROBLEMS[workload.data], schedule, workload.optimizer, batch_size))
