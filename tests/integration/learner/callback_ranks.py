@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from isles import Budget, Learner
 from isles.integrations import LeasedSampler
+from isles.workers.learner.loop.deadline import DEADLINE
 from support.framework_scripts import LightningScript, Module, Net, TransformersScript, make_rows
 from support.trl_scripts import GrpoScript
 
@@ -108,6 +109,7 @@ def run_terminated(kind, case, **options):
         )
         with pytest.raises(SystemExit) as raised:
             script.train()
+        DEADLINE.cancel()  # it would end this rank during a later case
     return {case: {"code": raised.value.code, "merged": script.learner.merged_progress}}
 
 

@@ -414,7 +414,7 @@ def test_lightning_takes_a_token_counter_and_leaves_the_loader_unchanged(scripts
 
 
 @pytest.mark.timeout(400)
-def test_two_ranks_form_one_learner(tmp_path):
+def test_two_ranks_form_one_learner(tmp_path, capfd):
     here = Path(__file__).parent
     launch = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_address().control_port}"]
     command = [sys.executable, "-m", "torch.distributed.run", *launch, here / "callback_ranks.py"]
@@ -426,9 +426,10 @@ def test_two_ranks_form_one_learner(tmp_path):
     }
     with subprocess.Popen(command, cwd=tmp_path, env=os.environ | variables) as ranks:
         try:
-            assert ranks.wait(2 * WAIT_SECONDS) == 0
+            code = ranks.wait(2 * WAIT_SECONDS)
         finally:
             ranks.terminate()
+    assert code == 0, capfd.readouterr().err[-6000:]  # the last traceback, and torchrun's list of exit codes
     first, second = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(2))
     prompts = [one.pop("grpo") for one in (first, second)]
     generated = [own + other for own, other in zip(*prompts, strict=True)]
