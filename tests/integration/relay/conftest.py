@@ -188,7 +188,7 @@ class RegionClient:
 class Region:
     """A home broker, a relay for the region `us`, and the link between them."""
 
-    def __init__(self, folder: Path, *flags: object, keys: KeyFolder | None = None) -> None:
+    def __init__(self, folder: Path, *flags: object, keys: KeyFolder | None = None, home_flags: tuple = ()) -> None:
         self._folder = folder
         self._flags = flags
         self._closing: list[Any] = []
@@ -198,7 +198,8 @@ class Region:
             keys.add("me", "operator", 0)
             for name in ("us-1", "us-2"):
                 keys.add(name, "worker", 0, relays=["relay"])
-        self.home = self._keep(BrokerProcess(folder / "home", *(() if keys is None else ("--keys", keys.path))))
+            home_flags += ("--keys", keys.path)
+        self.home = self._keep(BrokerProcess(folder / "home", *home_flags))
         self.network = Network(self.home.address, [LINK])
         self.network.start()
         self.relay = self.add_relay("relay")
@@ -261,9 +262,9 @@ def make_region(tmp_path: Path) -> Iterator[Callable[..., Region]]:
     """Return a factory of regions that takes relay flags. Their processes end with the test."""
     created: list[Region] = []
 
-    def make(*flags: object, has_keys: bool = False) -> Region:
+    def make(*flags: object, has_keys: bool = False, home_flags: tuple = ()) -> Region:
         keys = KeyFolder(tmp_path / "keys") if has_keys else None
-        created.append(Region(tmp_path, *flags, keys=keys))
+        created.append(Region(tmp_path, *flags, keys=keys, home_flags=home_flags))
         return created[-1]
 
     yield make

@@ -11,8 +11,9 @@ from typing import Any, Final
 
 import pytest
 
-from isles.proto.client.protocol import Answered
+from isles.proto.client.protocol import Announced, Answered
 from isles.proto.messages import (
+    PUSH_BYTES_MAX,
     Accepted,
     AskHeads,
     AskVersion,
@@ -35,10 +36,11 @@ def payload() -> Callable[[int], bytes]:
     return lambda number, num_bytes=PAYLOAD_BYTES: random.Random(number).randbytes(num_bytes)
 
 
+@pytest.mark.parametrize("update_bytes", [PUSH_BYTES_MAX, PUSH_BYTES_MAX + 1], ids=["pushed", "fetched"])
 def test_each_payload_crosses_the_link_once_in_each_direction(
-    make_region: Any, initialise: Any, offer_of: Any, commit: Any, payload: Any
+    make_region: Any, initialise: Any, offer_of: Any, commit: Any, payload: Any, update_bytes: int
 ) -> None:
-    region = make_region()
+    region = make_region(home_flags=("--learner-lease-seconds", 120))  # only live workers get a push
     first = region.worker("us-1")
     initialise(first)
     second = region.worker("us-2", incarnation="b2" * 8)
@@ -54,14 +56,16 @@ def test_each_payload_crosses_the_link_once_in_each_direction(
     assert region.link_bytes("up") - before <= OVERHEAD * len(workers) * PAYLOAD_BYTES
 
     outer = region.at_home("outer", "outer")
-    update = commit(outer, offers, payload(9))
     before = region.link_bytes("down")
+    update = commit(outer, offers, payload(9, update_bytes))
     for worker in workers:
+        # A fetch that overtakes the push replaces it, which repeats the bytes that were under way.
+        worker.wait_for(lambda event: isinstance(event, Announced))
         reply = worker.ask(AskVersion(fragment=0, base_version=0))
         assert isinstance(reply, VersionReply)
         assert reply.updates == (update,)
-        assert worker.fetch(update) == payload(9)
-    assert region.link_bytes("down") - before <= OVERHEAD * PAYLOAD_BYTES
+        assert worker.fetch(update) == payload(9, update_bytes)
+    assert update_bytes <= region.link_bytes("down") - before <= OVERHEAD * update_bytes
     assert reply.row is not None
     assert reply.row.id == offers[1].contribution.id
 
