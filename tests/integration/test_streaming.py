@@ -52,12 +52,16 @@ def rows(source, number, count):
     return [{"prompt": f"{source}{number * count + row:07}", "completion": "abc"} for row in range(count)]
 
 
+few_rows = pytest.mark.parametrize("web", [1000], indirect=True, ids=["few rows"])
+"""For a test that counts neither bytes nor repeats. Each process converts a sample that grows with the corpus."""
+
+
 @pytest.fixture
-def web(s3):
+def web(s3, request):
     """The URL of JSONL files in S3."""
     url = s3.url().partition("?")[0]
     for number in range(WEB_FILES):
-        text = "".join(json.dumps(row) + "\n" for row in rows("w", number, WEB_ROWS))
+        text = "".join(json.dumps(row) + "\n" for row in rows("w", number, getattr(request, "param", WEB_ROWS)))
         s3.client(url).put(f"part {number}.jsonl", text.encode())
     return url
 
@@ -76,6 +80,7 @@ def hub(tmp_path, monkeypatch, new_fork_server):
 
 
 @pytest.mark.long
+@few_rows
 def test_s3_sources_are_folders_globs_or_objects_and_must_not_change(s3, web, monkeypatch):
     def stream(url):
         return load_text(DataSettings(data=url, streaming=True), None, 64)
@@ -223,6 +228,7 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
 
 @pytest.mark.long
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
+@few_rows
 def test_up_pre_trains_on_a_mixture_and_keeps_signatures_secret(web, hub, small_run, tmp_path, ranks):
     shape = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     transformers.LlamaConfig(vocab_size=272, max_position_embeddings=32, **shape).save_pretrained(tmp_path / "config")
