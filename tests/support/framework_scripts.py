@@ -1,5 +1,7 @@
 """One small training script, written for transformers and for Lightning, that records what it trains on."""
 
+import multiprocessing
+
 import lightning
 import torch
 import transformers
@@ -9,6 +11,9 @@ from torch.utils.data import DataLoader
 from isles.integrations import IslesCallback, IslesLightningCallback
 
 BATCH_SIZE = 4
+
+# Otherwise, each loader worker that starts by Python's default method imports the frameworks again.
+multiprocessing.set_forkserver_preload(["__main__", __name__, "transformers.trainer"])
 
 
 def length(index):
