@@ -3,7 +3,7 @@
 import json
 import weakref
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from unittest.mock import Mock
 
 import pytest
@@ -17,7 +17,7 @@ from isles.proto.observability.logs import make_logger
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.trainer.tasks.discovery import load_task
-from isles.workers.trainer.training import device_memory, evaluator_model
+from isles.workers.trainer.training import device_memory, evaluator_model, memory_plan
 from isles.workers.trainer.training.device_memory import CONTEXT_BYTES, DeviceMemory, neighbours
 from isles.workers.trainer.training.memory_estimate import MemoryEstimator, StepShape
 from isles.workers.trainer.training.memory_fit import MemoryFit, make_planner
@@ -230,10 +230,11 @@ def test_a_model_with_ample_memory_is_traced_once(tiny_model, text_file, monkeyp
 
 
 @pytest.mark.long
-def test_less_memory_gives_smaller_micro_batches_and_then_checkpointing(tiny_model, text_file):
+def test_less_memory_gives_smaller_micro_batches_and_then_checkpointing(tiny_model, text_file, monkeypatch):
     settings = {"model": str(tiny_model(**SMALL)), "data": text_file, "lora_rank": 8, "batch_size": 8}
     task, device = load_task("hf", settings), DeviceMemory("cpu", GIB, GIB)
-    estimator = MemoryEstimator(task, StepShape("fp32"))
+    monkeypatch.setattr(memory_plan, "MemoryEstimator", cache(MemoryEstimator))  # trace each step of a task once
+    estimator = memory_plan.MemoryEstimator(task, StepShape("fp32"))
 
     def chosen(limit, task=task, **options):
         planner = MemoryPlanner(task, StepShape("fp32"), device, memory_limit=limit, **options)
