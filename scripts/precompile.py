@@ -14,7 +14,7 @@ GROUPS = (
 )
 TEST_GROUPS = (
     f"{GROUPS[0]}, peft, transformers.models.llama.modeling_llama",
-    f"{GROUPS[1]}, pytest, hypothesis, datasets, numba, openpyxl, torch._inductor.compile_fx",
+    f"{GROUPS[1]}, pytest, hypothesis, datasets, openpyxl, torch._inductor.compile_fx",
 )
 
 

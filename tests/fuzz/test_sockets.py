@@ -188,6 +188,7 @@ def test_unauthenticated_random_bytes_are_harmless(target: Target, seed: int) ->
     target.check()
 
 
+@pytest.mark.long
 @needs_linux
 def test_silent_connections_use_little_memory(target: Target) -> None:
     before = target.peak_bytes()

@@ -280,6 +280,7 @@ def test_key_for_a_keyless_broker_is_diagnosed(
     assert "If the broker has no --keys, pass no key" in found["answer"]["text"]
 
 
+@pytest.mark.long
 def test_revoked_key_is_diagnosed(
     start: Callable[..., Address], keys: KeyFolder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

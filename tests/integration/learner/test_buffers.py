@@ -18,6 +18,8 @@ from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.training.saving import save_tensors
 from support.wait import until
 
+pytestmark = pytest.mark.long
+
 
 class Tables(nn.Linear):
     """Draws buffers of many types."""
@@ -77,7 +79,6 @@ def test_spectral_norm_keeps_unit_vectors_and_its_rounds_replay(cluster, norm, c
     assert json.loads(capsys.readouterr().out)["fragments"][-1]["num_versions"] > 0
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("backend", ["qnnpack", "x86"])
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 def test_the_result_has_the_ranges_of_observers(cluster, backend):

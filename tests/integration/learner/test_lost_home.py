@@ -18,6 +18,8 @@ from isles.workers.learner import checkpoint
 from isles.workers.learner.checkpoint import INDEX_NAME, RECORD_NAME, read_record, write_record
 from isles.workers.learner.comm.global_parameters import parameters_digest
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def folder(tmp_path):

@@ -15,6 +15,8 @@ from isles.workers.learner.checks import audit
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors import flat, inspection
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def toy(cluster):
@@ -39,7 +41,6 @@ CHANGES = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("call", ["step", "drain"])
 @pytest.mark.parametrize("kind", CHANGES)
 @pytest.mark.in_ci(
@@ -74,7 +75,6 @@ def test_harmless_changes_are_accepted(toy, cluster):
     assert toy.learner.drain()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("call", ["train", "flush", "drain"])
 @pytest.mark.parametrize("is_submodule", [False, True])
 def test_loaded_weights_are_refused(toy, call, is_submodule):
@@ -95,7 +95,6 @@ def write(model, state):
         parameter.data.copy_(state[name])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("swap_in", [load, write])
 @pytest.mark.parametrize("swap_out", [load, write])
 def test_temporary_swaps_work(toy, swap_in, swap_out):

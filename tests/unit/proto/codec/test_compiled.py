@@ -9,6 +9,7 @@ from isles.proto.codec.registry import codec_named, step_codec
 from isles.proto.errors import PayloadError
 from tests.support.kernels import KINDS, compiled, draw, outcome
 
+pytestmark = pytest.mark.long
 NAMES = ("step0.5", "step1.19", "step1.2", "step1.5", "step2", "fp32", "bf16", "int4")
 SIZE = 2000
 

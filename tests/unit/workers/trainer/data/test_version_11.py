@@ -199,6 +199,7 @@ def test_a_stream_is_refused_if_it_begins_or_ends_with_the_validation_text(write
     assert trained_numbers(load(**files, streaming=True, data_version=10)) == list(range(60))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("streaming", [False, True])
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("sources", ["d\ne", "e\nd"])
