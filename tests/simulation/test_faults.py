@@ -42,7 +42,7 @@ SEEDS_PER_MUTATION = 100
 """Every mutation is detected within this many seeds, except those of WAITING_RULES."""
 WAITING_RULES = {"wait-bound", "wait-for-outer"}
 """Only waiting seeds detect these."""
-COSTLY_RULES = {"live-quorum", "reset", "settle", "way-to-head"}
+COSTLY_RULES = {"ids-at-restart", "live-quorum", "lost-payloads", "reset", "settle", "way-to-head"}
 """Even their quickest seed takes seconds to fail."""
 QUICK_SEEDS = {
     "fence": 2,

@@ -60,6 +60,7 @@ def train(folder, form, waits_first):
 
 @pytest.mark.parametrize("form", ["ddp", "fsdp"])
 @pytest.mark.parametrize("waits_first", [False, True])
+@pytest.mark.in_ci("False-ddp", "True-fsdp")
 def test_all_ranks_wait_and_stay_equal(ranks, tmp_path, form, waits_first):
     leader, follower = ranks(2).run(train, tmp_path, form, waits_first)
     assert leader == follower
