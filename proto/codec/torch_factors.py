@@ -16,7 +16,6 @@ BITS_PER_INTEGER: Final = 3.5
 LEVEL: Final = 4.0
 """Root mean square of the first direction's integers in the longer factor. The shorter one can afford more."""
 LEVEL_MAX: Final = 24.0
-ITERATIONS: Final = 2
 
 
 class DeviceFactors(NamedTuple):
@@ -55,16 +54,16 @@ def factor_bits(rows: int, columns: int) -> float:
 
 
 def find_factors(matrix: Tensor, is_wanted: Tensor) -> DeviceFactors:
-    """Find a float32 matrix's leading directions by subspace iteration.
+    """Find a float32 matrix's leading directions by one subspace iteration from a few of its rows.
 
     Both factors get the square root of each singular value, so a weak direction takes few bits. A row or column of
     zeros stays zero. The factors are zero unless the scalar `is_wanted` is true, and the matrix is finite and moderate.
     """
     (rows, columns), rank = matrix.shape, choose_rank(*matrix.shape)
     with torch.autocast(matrix.device.type, enabled=False):
-        right = matrix[:: rows // rank][:rank].T
-        for _ in range(ITERATIONS):
-            right = torch.linalg.qr(matrix.T @ _bounded(matrix @ _bounded(right))).Q
+        noise = torch.arange(columns * rank, dtype=torch.float32, device=matrix.device).square_().sin_()
+        sample = _bounded(matrix[:: rows // rank][:rank].T).add_(noise.view(-1, rank), alpha=0.01)  # they may be zero
+        right = torch.linalg.qr(matrix.T @ _bounded(matrix @ sample)).Q
         left = matrix @ right
     peak = torch.linalg.vector_norm(left, torch.inf)
     lengths = torch.linalg.vector_norm(left.div_(peak), dim=0)

@@ -22,6 +22,7 @@ from isles.workers.learner.devices import pinned, room
 from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.side_stream import SideStream
 from isles.workers.learner.session.trial_round import time_round
+from isles.workers.learner.sync import masks
 from isles.workers.learner.tensors import windows
 from isles.workers.learner.tensors.inspection import describe
 from support.rounds import Worker, make_model
@@ -67,14 +68,15 @@ def test_a_cycle_moves_levels_and_never_waits(emulator, has_room, dtype, vectors
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_without_room_even_a_single_fragment_takes_a_few_windows(monkeypatch, dtype):
-    monkeypatch.setattr(windows, "WINDOW_BLOCKS", 8)
-    model = make_model("cuda", [dtype], MATRICES)
+    monkeypatch.setattr(windows, "WINDOW_BLOCKS", 32)
+    monkeypatch.setattr(masks, "GRID_SIZE", 3)  # like the window, it is far smaller than a real one
+    model = make_model("cuda", [dtype], 4 * MATRICES)
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_allocated()
     worker = Worker(model, has_room=False, num_fragments=1)
     torch.cuda.reset_peak_memory_stats()
     worker.round(0)
-    assert torch.cuda.max_memory_allocated() - before <= 10 * 4 * 8 * 960
+    assert torch.cuda.max_memory_allocated() - before <= 10 * 4 * 32 * 960
 
 
 def test_the_anchor_takes_a_quarter_of_the_spare_memory_and_leaves_when_that_shrinks(emulator):

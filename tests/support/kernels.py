@@ -7,6 +7,7 @@ from unittest.mock import patch
 import numpy as np
 
 from isles.proto.codec import dispatch
+from isles.proto.codec.factors import Factors, with_factors
 from isles.proto.errors import IslesError
 from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run.features import RUN_FEATURES, merge_features
@@ -80,3 +81,14 @@ def merged(backend, sync, state, inputs, features=FEATURES, update=None):
         return result
     assert backend.digests(result.state) == (result.parameters_digest, result.optimizer_digest)
     return result.update, result.parameters_digest, result.optimizer_digest
+
+
+def with_random_factors(rest, size, seed=0):
+    """Return a payload with factors for two matrices, whose edges are not those of blocks or chunks."""
+    random = np.random.default_rng(seed)
+
+    def factors(start, rows, columns, rank):
+        left, right = (random.integers(-128, 128, shape, np.int8) for shape in [(rows, rank), (rank, columns)])
+        return Factors(start, left, right, -14)
+
+    return with_factors(rest, [factors(3, 70, 61, 1), factors(5000, (size - 5000) // 333, 333, 7)]).payload

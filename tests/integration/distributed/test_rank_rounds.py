@@ -13,6 +13,7 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 from isles import Learner
 from isles.workers.learner.distributed.channel import Channel
+from isles.workers.learner.sync import directions
 from isles.workers.learner.tensors import windows
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -22,7 +23,7 @@ NUM_VALUES = 701 * 300 + 300 + 300 * 699
 FORMS = {"replicas": [Replicate()] * 3, "rows": [Shard(0)] * 3, "columns": [Shard(0), Replicate(), Shard(1)]}
 
 
-def train(folder, form, rule):
+def train(folder, form, rule, *, has_factors=False, codec="step1.5"):
     """Return the weights, and the bytes per value that this rank sent in two cycles after the first."""
     if form == "plain" and dist.get_rank():
         return None
@@ -43,7 +44,9 @@ def train(folder, form, rule):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, foreach=False)
     with ExitStack() as stack:
         stack.enter_context(mock.patch.object(windows, "WINDOW_BLOCKS", 50))
-        arguments = stack.enter_context(run(folder, codec_up="step1.5", codec_down="step1.5", apply_rule=rule))
+        if not has_factors:  # each rank finds those of its own rows, so they would differ from one process's
+            stack.enter_context(mock.patch.object(directions, "FINE_STEP", 2.0))
+        arguments = stack.enter_context(run(folder, codec_up=codec, codec_down="step1.5", apply_rule=rule))
         learner = stack.enter_context(Learner(model, optimizer, **arguments))
         for step in range(13):
             if step == 5:

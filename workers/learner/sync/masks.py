@@ -29,11 +29,16 @@ class Zeros:
     """Remembers which rows of a matrix have held a zero in every delta."""
 
     def __init__(self) -> None:
-        self._rows: Tensor | bool = True
+        self._rows: Tensor | None = None
 
     def masked(self, delta: Tensor) -> Tensor:
         """Take the next delta, and return whether the matrix may have a mask."""
-        self._rows = (torch.linalg.vector_norm(delta, -torch.inf, dim=1) == 0) & self._rows
+        if self._rows is None:
+            self._rows = ~delta.all(1)
+        elif delta.is_cpu and not self._rows.any():  # a GPU's answer would need a wait
+            return self._rows.any()
+        else:
+            self._rows &= ~delta.all(1)
         return (self._rows & _is_active(torch.linalg.vector_norm(delta, 1, dim=1))).any()
 
 

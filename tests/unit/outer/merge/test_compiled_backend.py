@@ -9,11 +9,21 @@ from isles.outer.merge.backends import open_backend
 from isles.outer.merge.nesterov import FragmentState
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.vector_pool import VectorPool
-from isles.proto.codec import encode, parallel
+from isles.proto.codec import Encoded, encode, parallel
 from isles.proto.rules.automatic import WHITENED
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import SyncSettings
-from tests.support.kernels import FEATURES, KINDS, compiled, draw, matrix_slices, merge_record_of, merged, slices_of
+from tests.support.kernels import (
+    FEATURES,
+    KINDS,
+    compiled,
+    draw,
+    matrix_slices,
+    merge_record_of,
+    merged,
+    slices_of,
+    with_random_factors,
+)
 
 pytestmark = pytest.mark.long
 
@@ -63,6 +73,12 @@ def test_any_number_of_contributions(count):
 def test_other_settings_and_rounds_that_mix_codecs(codec, momentum):
     sync = SyncSettings(codec_up=codec, codec_down=codec, outer_momentum=momentum)
     merged_alike([*payloads_of(2), *payloads_of(2, "ties", codec), *payloads_of(1, "flat")], sync)
+
+
+@pytest.mark.parametrize("rule", ["mean", "rda"])
+def test_payloads_with_factors_beside_others(rule):
+    payloads = [with_random_factors(Encoded(one, False), SIZE, seed) for seed, one in enumerate(payloads_of(2))]
+    assert isinstance(merged_alike([*payloads, *payloads_of(1)], SyncSettings(merge_rule=rule)), tuple)
 
 
 def test_directions_that_cancel_and_their_sketches():

@@ -1,0 +1,141 @@
+"""Matrices get factors unless the script masks their values. `tests/gpu/test_directions.py` runs these on a GPU."""
+
+import math
+
+import pytest
+import torch
+
+from isles.outer.merge.whitening.adaptive import whiten_adaptively
+from isles.proto.codec.factors import read_factors
+from isles.proto.codec.torch_codec import decode, encode
+from isles.workers.learner.sync import directions
+from isles.workers.learner.tensors import windows
+from support.rounds import Worker, make_model
+
+SHAPE = (384, 64)
+PATHS = pytest.mark.parametrize("has_room", [None, True, False], ids=["host", "windows", "streamed"])
+
+
+@pytest.fixture
+def device():
+    return "cpu"
+
+
+class Table:
+    """A worker with one matrix, nine tenths of whose steps lie in one direction. It is its own outer."""
+
+    def __init__(self, device, has_room=None, dtype=torch.float32, decay=0.0):
+        self.worker = Worker(make_model(device, [dtype], [(7,), SHAPE]), has_room, num_fragments=1)
+        self.weight, self.decay = self.worker.model[1].data, decay
+        self.source = torch.Generator().manual_seed(0)
+        self.dominant = 3 * self.draw(SHAPE[0], 1) * self.draw(1, SHAPE[1])
+
+    def draw(self, *shape):
+        return torch.randn(shape, generator=self.source)
+
+    def round(self, mask=1.0, codec="step1.5", after_step=None):
+        """Return the delta, what arrives of it, and its payload."""
+        step = (self.dominant + self.draw(*SHAPE)) * mask / 8
+        self.weight.mul_(1 - self.decay).add_(step.to(self.weight))
+        if after_step:
+            after_step(self.weight)
+        delta = self.worker.unmerged(0)
+        taken = self.worker.take(0, codec, decay=(-math.log1p(-self.decay),) * 2)
+        payload = self.worker.encode(taken).payload
+        sent = decode(payload, num_values=len(delta))
+        update = encode("step1.5", -sent)
+        self.worker.receive(0, [update], taken.take.id, payload)
+        self.worker.deltas.follow(0, is_own=True)
+        torch.testing.assert_close(self.worker.unmerged(0), delta - sent, rtol=0, atol=1e-4)
+        return delta[7:].view(SHAPE), sent[7:].view(SHAPE), payload
+
+    def has_factors(self, *arguments, **options):
+        return bool(read_factors(self.round(*arguments, **options)[2], 7 + math.prod(SHAPE))[0])
+
+
+@PATHS
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_a_table_arrives_with_a_third_of_the_error_in_about_as_many_bytes(has_room, dtype, device, monkeypatch):
+    monkeypatch.setattr(windows, "WINDOW_BLOCKS", 13)  # it cuts a row
+    table = Table(device, has_room, dtype)
+    delta, sent, payload = [table.round() for _ in range(6)][-1]
+    plain = decode(encode("step1.5", delta.flatten()), num_values=delta.numel()).view(SHAPE)
+    assert (sent - delta).square().sum() < (plain - delta).square().sum() / 3
+    assert len(payload) < 1.1 * len(encode("step1.5", table.draw(delta.numel())))
+    assert (sent == 0).float().mean() < 0.05 < 0.5 < (plain == 0).float().mean()
+
+
+@PATHS
+def test_the_finest_codec_gets_none_and_a_coarser_one_gets_them_again(has_room, device):
+    table = Table(device, has_room)
+    codecs = ["step1.5", "step1.5", "step0.5", "int8", "step0.7", "step0.7"]
+    assert [table.has_factors(codec=codec) for codec in codecs] == [False, True, False, False, False, True]
+
+
+def single_value():
+    mask = torch.ones(SHAPE)
+    mask[100, 33] = 0  # not on the grid
+    return mask
+
+
+MASKS = {
+    "2:4": (torch.arange(SHAPE[1]) % 4 > 1).expand(SHAPE).roll(1, 1) ^ (torch.arange(SHAPE[0]) % 2 > 0)[:, None],
+    "triangle": torch.ones(SHAPE).tril(),
+    "one value": single_value(),
+    "rows": (torch.arange(SHAPE[0]) >= 100)[:, None].expand(SHAPE),
+    "columns": (torch.arange(SHAPE[1]) >= 5).expand(SHAPE),
+}
+
+
+@PATHS
+@pytest.mark.parametrize("name", MASKS)
+def test_a_masked_value_is_always_sent_as_zero(name, has_room, device):
+    table, mask = Table(device, has_room), MASKS[name]
+    before = table.weight.clone().cpu()
+    for _ in range(7):
+        assert not table.round(mask)[1][mask == 0].any()
+    assert torch.equal(table.weight.cpu()[mask == 0], before[mask == 0])
+    assert table.has_factors(mask) == (name == "rows")  # as the unused tokens of a table
+
+
+@PATHS
+@pytest.mark.parametrize("decay", [0.0, 0.01])
+def test_a_mask_is_found_despite_decay_and_later_in_the_run(decay, has_room, device):
+    table, mask = Table(device, has_room, decay=decay), MASKS["triangle"]
+    assert not any(table.has_factors(mask) for _ in range(6))
+    assert [table.has_factors() for _ in range(4)][-1]
+    assert not any([table.has_factors(mask) for _ in range(8)][4:])
+
+
+@PATHS
+def test_pruning_later_in_the_run_is_found(has_room, device):
+    table, mask = Table(device, has_room), MASKS["2:4"].to(device)
+    assert [table.has_factors() for _ in range(2)][-1]
+    assert not any([table.has_factors(after_step=lambda weight: weight.mul_(mask)) for _ in range(8)][5:])
+
+
+@PATHS
+def test_a_reset_does_not_look_like_training(has_room, device):
+    table, mask = Table(device, has_room, decay=0.01), MASKS["triangle"]
+    for _ in range(3):
+        table.round(mask)
+    table.worker.deltas.reset(0)
+    assert not any(table.has_factors(mask) for _ in range(3))
+
+
+def test_the_outer_goes_on_whitening_a_table_through_a_coarse_codec(monkeypatch):
+    def share_of_leading_direction():
+        table, momentum = Table("cpu"), torch.zeros(SHAPE)
+        place = table.worker.flat.places(0)[1].__replace__(start=0, stop=math.prod(SHAPE))
+        lasting = table.draw(*SHAPE)
+        for _ in range(8):
+            table.dominant = 6 * table.draw(SHAPE[0], 1) * table.draw(1, SHAPE[1]) + lasting
+            gradient = table.round()[1].clone()
+            whiten_adaptively(gradient.view(-1).numpy(), [place], momentum.view(-1).numpy(), {0: 1.0})
+            momentum = 0.55 * momentum + gradient
+        squares = torch.linalg.svdvals(gradient).square()
+        return squares[0] / squares.sum()
+
+    assert share_of_leading_direction() < 0.05
+    monkeypatch.setattr(directions, "FINE_STEP", 2.0)
+    assert share_of_leading_direction() > 0.1  # without factors, the codec's noise turns whitening off
