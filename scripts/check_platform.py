@@ -27,7 +27,7 @@ SUPPORTED = (
 )
 INDEXES = "https://download.pytorch.org/whl"
 # What the CUDA builds of the pinned torch need. ops/hosts/bootstrap.py checks the same on SSH hosts.
-DRIVER_MIN, CAPABILITY_MIN = 580, 7.5
+DRIVER_MIN, CAPABILITY_MIN, ARM_CAPABILITY_MIN = 580, 7.5, 8.0
 QUERY_SECONDS = 30.0
 
 
@@ -61,9 +61,10 @@ def query_gpus(field: str) -> "list[float]":
 
 def gpu_mismatch() -> str:
     """Return why no build of torch can use the GPUs and the remedy, or an empty string."""
-    capability = max(query_gpus("compute_cap"), default=CAPABILITY_MIN)
-    if capability < CAPABILITY_MIN:
-        return f"A GPU of compute capability {capability} is too old for torch. Use one with {CAPABILITY_MIN} or more."
+    needed = ARM_CAPABILITY_MIN if platform.machine() == "aarch64" else CAPABILITY_MIN
+    capability = max(query_gpus("compute_cap"), default=needed)
+    if capability < needed:
+        return f"A GPU of compute capability {capability} is too old for torch. Use one with {needed} or more."
     driver = int(min(query_gpus("driver_version"), default=DRIVER_MIN))
     if driver < DRIVER_MIN:
         return f"NVIDIA driver {driver} is too old for torch. Update it to {DRIVER_MIN} or newer."

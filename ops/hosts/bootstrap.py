@@ -63,7 +63,7 @@ USEFUL_EXPORT = r"(?im)^\s*export\s+((?:HF|PIP|UV)_\w+|(?:https?|all)_proxy|SSL_
 SYSTEM_CERTIFICATES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
 UV_VERSION_MIN = (0, 8)
 GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
-DRIVER_MIN, CAPABILITY_MIN = 580, 7.5
+DRIVER_MIN, CAPABILITY_MIN, ARM_CAPABILITY_MIN = 580, 7.5, 8.0
 """What the CUDA builds of torch need. The V100 and the P100 have a lower compute capability."""
 IS_SUPPORTED = "import sys; print(sys.version_info >= (3, 15))"
 PROBE = """
@@ -144,11 +144,12 @@ def query(*command: str) -> str:
 def check_gpus(drivers: Sequence[str]) -> None:
     """Refuse GPUs that no published build of torch can use, before gigabytes are downloaded."""
     listing = query("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
-    capability = max(map(float, re.findall(r"(?m)^ *(\d+\.\d+) *$", listing)), default=CAPABILITY_MIN)
+    needed = ARM_CAPABILITY_MIN if platform.machine() == "aarch64" else CAPABILITY_MIN
+    capability = max(map(float, re.findall(r"(?m)^ *(\d+\.\d+) *$", listing)), default=needed)
     driver = min((int(text) for one in drivers for text in re.findall(r"^ *(\d+)\.", one)), default=DRIVER_MIN)
-    if capability < CAPABILITY_MIN:
+    if capability < needed:
         raise StepError(
-            f"A GPU of compute capability {capability} is too old for torch. Use one with {CAPABILITY_MIN} or more, "
+            f"A GPU of compute capability {capability} is too old for torch. Use one with {needed} or more, "
             "or pass --device cpu."
         )
     if driver < DRIVER_MIN:

@@ -113,6 +113,16 @@ def test_an_old_driver_or_card_is_named_and_offered_the_cpu(check, nvidia_smi, d
     assert text.endswith("export TORCH_SOURCE=https://download.pytorch.org/whl/cpu")
 
 
+def test_arm_needs_a_newer_card(check, nvidia_smi, monkeypatch):
+    nvidia_smi("580.65.06", "7.5")
+    assert "Use one with 8.0 or more" in check(machine="aarch64")
+    monkeypatch.setattr(platform, "machine", lambda: "aarch64")
+    with pytest.raises(bootstrap.StepError, match=r"Use one with 8\.0 or more"):
+        bootstrap.check_gpus([])
+    nvidia_smi("580.65.06", "8.0")
+    assert check(machine="aarch64").strip().startswith("The first installation")
+
+
 def test_the_guide_make_and_ssh_hosts_agree_on_what_the_pinned_torch_needs(check, root):
     from check_platform import CAPABILITY_MIN, DRIVER_MIN
 
