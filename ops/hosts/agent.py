@@ -18,9 +18,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Final, Protocol
 
-from isles.ops.hosts.bootstrap import DISK_REMEDY, say
+from isles.ops.hosts.bootstrap import DISK_REMEDY, Tree, say
 from isles.ops.hosts.errors import HostError
 from isles.ops.hosts.messages import JOURNAL_NUMBER, LOG_BYTES_MAX, AgentReport, Cursor, Job, Request
+from isles.ops.hosts.private_logs import Declarations, Privacy, code_entries, forwarded_events, output_notice
 from isles.ops.hosts.tunnel import Tunnel
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.run_dir import RunFolder
@@ -318,6 +319,9 @@ class Agent:
         elif request.wish == "kill" and self._worker is not None:
             self._worker.kill()
         self._is_quitting = request.wish == "quit"
+        if self._is_quitting:  # before the report, after which the next start may fill the tree
+            with suppress(OSError):
+                Tree(self._folder.path.parent.parent.parent, str(self._folder.path / "tree")).release()
 
     def _launch(self, job: Job) -> int | None:
         """Start the worker. Return an exit code if that fails."""

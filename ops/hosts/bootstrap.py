@@ -7,6 +7,7 @@ it writes is in one private folder, which several runs and, over NFS, several ho
     bin/, python/, uv-cache/   uv and its downloads
     envs/<digest>/             one environment per installation, until a later session finds that no worker uses it
     files/<launcher>/<path>    the latest copy of each file of a launcher, from which trees are filled
+    holders.jsonl              for each of those, the one run whose code may have hard links to it
     trees/<digest>/            exactly the files of an installation, or of built-in workers, which only read them
     runs/<run>/<worker>/       key, checkpoints and logs; the user's code in `tree/`, and its installation in `site/`
 """
@@ -50,7 +51,9 @@ PARTIAL_SECONDS = 7 * 86_400.0
 READ_BYTES = 1 << 20
 ECHO_BYTES = 1 << 14
 OWN_COPY_BYTES = 128 << 20
-"""A script gets its own copies of its smallest files up to this total, so that it may edit them. The rest are links."""
+"""A script gets copies of its smallest files up to this total. The rest are hard links that no other run has."""
+HELD = " held"
+"""Ends the version of such a link in a tree's journal."""
 SOURCES_VARIABLE = "${ISLES_SOURCES}"
 """Stands for the URL of the installation's tree in a line of requirements."""
 PROJECT_VARIABLE = "${ISLES_PROJECT}"
@@ -284,9 +287,12 @@ class Receiver:
 class Tree:
     """A folder with exactly the files that one command names. Files that a script has added to it stay."""
 
-    def __init__(self, root: Path, name: str) -> None:
-        self._root, self._folder = root, root / name
+    def __init__(self, root: Path, name: str, *, holder: str = "", is_trial: bool = False) -> None:
+        """`holder` names the run if its code may write to the tree. A trial gets symbolic links, which it cannot."""
+        self._root, self._folder, self._holder, self._is_trial = root, root / name, holder, is_trial
         self._journal = self._folder / "files.jsonl"
+        self._holders: "dict[str, str] | None" = None  # noqa: UP037
+        self._received: "dict[str, str]" = {}  # noqa: UP037
         self._reported_at = time.monotonic()
 
     def inherit(self, name: str) -> None:
@@ -310,12 +316,24 @@ class Tree:
             append_journal(self._journal, name, "")
         own = self._smallest([(size, name) for name, size, *_ in files]) if is_writable else set()
         for name, _, stamp, _ in files:
-            path = self._folder / name
-            # An edit of an own copy is the script's. That of a link may be another run's.
-            if not path.is_file() or versions.get(name) not in (stamp, version_of(path, stamp)):
+            path, known = self._folder / name, versions.get(name, "")
+            if self._holder:  # an edit is the script's, except through a link of isles 0.14.0, which runs shared
+                is_current = known.startswith(f"{stamp} ") and known.endswith(HELD)
+            else:
+                is_current = known == version_of(path, stamp)
+            if not path.is_file() or not (is_current or known == stamp):
                 is_linked = self._place(name, is_own=name in own)
-                append_journal(self._journal, name, version_of(path, stamp) if is_linked else stamp)
+                version = version_of(path, stamp) + (HELD if self._holder else "")
+                append_journal(self._journal, name, version if is_linked else stamp)
         self._journal.touch()
+
+    def release(self) -> None:
+        """Delete the links that the run has not changed, so that the next run needs no copy. `fill` restores them."""
+        held = {name: known for name, known in read_journal(self._journal).items() if known.endswith(HELD)}
+        with locked(self._root / "files.lock", "copying files") if held else contextlib.ExitStack():
+            for name, known in held.items():
+                if known == version_of(self._folder / name, known.partition(" ")[0]) + HELD:
+                    (self._folder / name).unlink()
 
     def _smallest(self, sizes: "list[tuple[int, str]]") -> "set[str]":
         sizes = sorted(sizes)
@@ -331,9 +349,32 @@ class Tree:
             with contextlib.suppress(FileNotFoundError):
                 path.unlink()
         if not is_own:
+            self._take_over(name, partial)
             with contextlib.suppress(OSError):
-                os.link(source, target, follow_symlinks=False)
+                target.symlink_to(source) if self._is_trial else os.link(source, target, follow_symlinks=False)
                 return True
+        self._copy(source, partial)
+        partial.replace(target)
+        return False
+
+    def _take_over(self, name: str, partial: Path) -> None:
+        """Prepare a file for this tree's link. Another holder keeps the file, and a copy takes its place."""
+        source = self._root / name
+        if self._holders is None:
+            self._holders = read_journal(self._root / "holders.jsonl")
+        if self._is_trial or source.is_symlink() or self._holders.get(name, "") == self._holder:
+            return
+        if source.stat().st_nlink > 1:
+            self._received = self._received or read_journal(self._root / "files.jsonl")
+            self._copy(source, partial)
+            time_ns = source.stat().st_mtime_ns
+            if name in self._received and not self._received[name].endswith(f" {time_ns}"):
+                raise StepError(f"Another run has changed {source} while it was being copied. Start again.")
+            os.utime(partial, ns=(time_ns, time_ns))
+            partial.replace(source)
+        append_journal(self._root / "holders.jsonl", name, self._holder)
+
+    def _copy(self, source: Path, partial: Path) -> None:
         partial.touch(source.stat().st_mode & 0o777)
         with source.open("rb") as reader, partial.open("wb") as writer:
             while writer.write(reader.read(SYNC_BYTES)):
@@ -341,8 +382,6 @@ class Tree:
             if writer.tell() > READ_BYTES:
                 writer.flush()
                 os.fsync(writer.fileno())
-        partial.replace(target)
-        return False
 
     def _remove(self, path: Path) -> None:
         """Delete a file, and the folders that this empties, which Python would import as packages."""
@@ -681,7 +720,8 @@ class SetupSession:
         with locked(self.root / "files.lock", "copying files"):
             Receiver(self.root, self._input).receive(request["files"], request["patterns"])
             for layout in request.get("trees", ()):
-                tree = Tree(self.root, layout["name"])
+                holder = "/".join(Path(layout["name"]).parts[:2]) if layout["is_writable"] else ""
+                tree = Tree(self.root, layout["name"], holder=holder, is_trial=layout["is_trial"])
                 if layout["is_writable"]:
                     tree.inherit(layout["launcher"])
                 tree.fill([request["files"][index] for index in layout["indices"]], is_writable=layout["is_writable"])

@@ -72,6 +72,8 @@ class HostPlan:
     """Like `patterns`, for the files of the installation."""
     has_own_code: bool = True
     """Whether the worker may write to its tree. If not, runs with the same files share one, and its prepared data."""
+    is_trial: bool = False
+    """Whether the worker must not change the large files in its tree."""
 
 
 class Provisioner:
@@ -92,7 +94,7 @@ class Provisioner:
             named, sources = find_uploads(plan.patterns), find_uploads(list(plan.source_patterns))
             tree = f"{plan.worker_folder}/tree" if plan.has_own_code else shared_tree(named)
             uploads = list({upload.name: upload for upload in (plan.wheel, *named, *sources)}.values())
-            trees = [describe_tree(tree, named, uploads, is_writable=plan.has_own_code)]
+            trees = [describe_tree(tree, named, uploads, is_writable=plan.has_own_code, is_trial=plan.is_trial)]
             trees += [describe_tree(plan.installation.sources, sources, uploads)] if sources else []
             patterns = list(map(remote_name, (*plan.patterns, *plan.source_patterns)))
             missing = find_missing(connection, uploads, patterns, self._on_progress, trees)
@@ -137,12 +139,23 @@ class Provisioner:
 
 
 def describe_tree(
-    name: str, members: Sequence[FileUpload], uploads: Sequence[FileUpload], *, is_writable: bool = False
+    name: str,
+    members: Sequence[FileUpload],
+    uploads: Sequence[FileUpload],
+    *,
+    is_writable: bool = False,
+    is_trial: bool = False,
 ) -> dict[str, Any]:
     """Describe a folder on the host that is to hold exactly `members`, which are among `uploads`."""
     names = {member.name for member in members}
     indices = [index for index, upload in enumerate(uploads) if upload.name in names]
-    return {"name": name, "indices": indices, "is_writable": is_writable, "launcher": remote_name("/")}
+    return {
+        "name": name,
+        "indices": indices,
+        "is_writable": is_writable,
+        "is_trial": is_trial and is_writable,
+        "launcher": remote_name("/"),
+    }
 
 
 def find_missing(
