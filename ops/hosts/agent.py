@@ -43,6 +43,8 @@ SOCKET_NAME: Final = "agent.sock"
 """Used relative to the worker's folder, because the path of a Unix socket is limited to about 100 bytes."""
 LOOPBACK: Final = "127.0.0.1"
 ACCEPTED: Final = b"y"
+FILTERS: Final = {0: forwarded_events, JOURNAL_NUMBER: code_entries}
+"""File number -> what a private site sends of its text. Of the printed output, it sends nothing."""
 
 
 class Worker(Protocol):
@@ -140,10 +142,10 @@ def _fork_agent(path: Path, signature: str, start_worker: StartWorker) -> None:
 
 
 class LogSpool:
-    """Reads a worker's log files from the position that the launcher has reached."""
+    """Reads a worker's log files from the position that the launcher has reached, and keeps private text back."""
 
     def __init__(self, folder: RunFolder) -> None:
-        self._folder = folder
+        self._folder, self.declarations = folder, Declarations(folder.path)
         path = folder.path / "spool"
         if not path.exists():
             atomic_write(path, secrets.token_hex(8))
@@ -156,13 +158,20 @@ class LogSpool:
         paths |= {JOURNAL_NUMBER: journal_in(self._folder.logs)} if job.is_script else {}
         cursor = cursor if cursor.spool == self._id else Cursor()
         offsets, parts, texts = dict(cursor.offsets), dict(cursor.parts), {}
-        limit = LOG_BYTES_MAX // len(paths)
+        limit = LOG_BYTES_MAX // len(paths) // 2  # a forwarded event can be longer than the logged one
         for number, path in paths.items():
             with suppress(FileNotFoundError):
                 part, offset, data, is_current = _read_from(path, parts.get(number, 1), offsets.get(number, 0), limit)
                 whole = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1
-                if size := whole or (len(data) if is_final or not is_current or len(data) == limit else 0):
-                    texts[number] = data[:size].decode(errors="replace")
+                size = whole or (len(data) if is_final or not is_current or len(data) == limit else 0)
+                privacy = self.declarations.privacy(may_be_private=job.may_be_private)  # as of the end of `data`
+                is_output = number not in FILTERS
+                if size and not (is_output and privacy is Privacy.UNDECIDED and not is_final):
+                    text = data[:size].decode(errors="replace")
+                    if privacy is not Privacy.SHARED:
+                        notice = "" if number in offsets else output_notice(path)
+                        text = notice if is_output else FILTERS[number](text)
+                    texts[number] = text
                     parts[number], offsets[number] = part, offset + size
         return texts, Cursor(spool=self._id, offsets=offsets, parts=parts)
 
@@ -215,13 +224,18 @@ class Agent:
                 self._worker.close()
             if self._owns_folder():
                 remove_secret(self._key)
-                if self._job is not None and self._job.is_temporary:
+                if self._job is not None and self._job.is_temporary and not self._has_withheld_error(self._job):
                     shutil.rmtree(self._folder.path, ignore_errors=True)
                     with suppress(OSError):  # another worker of the host may still need it
                         self._folder.path.parent.rmdir()
             for listener in (self._sessions, *self._listeners):
                 listener.close()
             self._drop_session()
+
+    def _has_withheld_error(self, job: Job) -> bool:
+        """Return whether the worker has failed, and its logs here are the only ones that say why."""
+        privacy = self._spool.declarations.privacy(may_be_private=job.may_be_private)
+        return bool(self._code) and privacy is not Privacy.SHARED
 
     def _owns_folder(self) -> bool:
         try:
@@ -327,6 +341,7 @@ class Agent:
         """Start the worker. Return an exit code if that fails."""
         address = Address(LOOPBACK, *(listener.getsockname()[1] for listener in self._listeners))
         try:
+            self._spool.declarations.begin_start()
             write_secret(self._key, job.key)
             atomic_write(self._folder.config, job.config)
             os.chdir(job.directory)

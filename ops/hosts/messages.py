@@ -72,8 +72,12 @@ class Job(_Message):
     num_ranks: int
     orphan_seconds: float
     """Time without a launcher after which the agent stops the worker; 0 for no limit."""
+    may_be_private: bool = False
+    """Whether the logs count as private until the worker declares that its data is shared."""
     is_temporary: bool = False
     """Whether the agent deletes the worker's folder when it exits."""
+    allowed_writes: list[str] | None = None
+    """If set, the worker runs in a sandbox, and may also write to these paths."""
 
 
 class Cursor(_Message):

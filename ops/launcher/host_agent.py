@@ -9,11 +9,13 @@ from pathlib import Path
 
 from isles.ops.hosts.agent import Worker, attach
 from isles.ops.hosts.messages import Job
+from isles.ops.hosts.private_logs import Declarations
 from isles.ops.launcher.rank_group import RankProcesses
 from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.config.loader import variable_name
+from isles.proto.observability.declaration import FILE_VARIABLE
 from isles.proto.observability.script_journal import journal_in, observing_variables
 from isles.proto.transport.address import Address
 
@@ -23,6 +25,7 @@ def start_worker(job: Job, folder: RunFolder, key: Path, broker: Address) -> Wor
     if job.is_script:
         own["log.file"] = folder.log(job.name)
     shared = child_environment(job.num_ranks) | job.variables | {variable_name(k): str(v) for k, v in own.items()}
+    shared[FILE_VARIABLE] = str(Declarations(folder.path).path)
 
     def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
         environment, (program, *arguments) = {**shared, **variables}, job.command

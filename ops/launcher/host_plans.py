@@ -22,6 +22,7 @@ from isles.ops.launcher.defining_site import waiting_flags
 from isles.ops.launcher.host_settings import forwarded_variables, listed
 from isles.ops.launcher.next_run import read_salt
 from isles.ops.launcher.prepare import WORKER_SOURCES, own_sources
+from isles.ops.launcher.private_code import may_be_private
 from isles.ops.launcher.run_config import worker_flags
 from isles.ops.launcher.script import WorkerScript
 from isles.ops.processes.child_process import hash_seed_variable
@@ -118,7 +119,17 @@ class HostPlanner:
             directory=_on_host(root, os.getcwd()),
             num_ranks=num_ranks,
             orphan_seconds=float(own_timeout or self.broker_timeout_seconds),
+            may_be_private=self._may_be_private,
         )
+
+    @cached_property
+    def _may_be_private(self) -> bool:
+        if getattr(self.config.sections["task"], "private_data", False):
+            return True
+        if not (self.script or task_kind(self.config).modules):
+            return False
+        files = (one.content for one in find_uploads(self._named_patterns) if isinstance(one.content, Path))
+        return may_be_private(files, self.script.command if self.script else ())
 
     @cached_property
     def _forwarded(self) -> dict[str, str]:

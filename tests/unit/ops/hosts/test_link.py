@@ -40,7 +40,7 @@ class Launcher:
         self._broker = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         self._broker.settimeout(WAIT_SECONDS)
 
-    def connect(self, signature="a", num_ranks=1):
+    def connect(self, signature="a", num_ranks=1, program=WORKER, **options):
         def make_job(root, _num_gpus):
             fixed = {
                 "name": "us-gpu1",
@@ -50,7 +50,7 @@ class Launcher:
                 "variables": {},
                 "orphan_seconds": 1,
             }
-            return Job(**fixed, command=["python", "-c", WORKER], directory=root, num_ranks=num_ranks)
+            return Job(**fixed, **options, command=["python", "-c", program], directory=root, num_ranks=num_ranks)
 
         installation = Installation(self._wheel.name, "", "", interpreter=sys.executable)
         plan = HostPlan("", self._wheel, installation, [], "/", range(0), False, AGENT, "runs/r", signature, make_job)
@@ -113,6 +113,21 @@ def test_a_worker_with_other_settings_is_stopped_instead_of_adopted(launcher):
     _, change = launcher.connect(signature="b")
     assert (change.has_worker, is_gone(pid)) == (False, True)
     assert launcher.folder.errors("us-gpu1").read_text() == "drained\n"
+
+
+def test_a_worker_that_declares_private_data_keeps_its_output_on_the_host(launcher, fake_host):
+    imports = "from isles.proto.observability.declaration import DataUse, declare"
+    link, _ = launcher.connect(
+        program=f"{imports}; declare(DataUse.PRIVATE); raise KeyError('Ann' + ' Lee')", is_temporary=True
+    )
+    link.start_worker()
+    until(lambda: link.worker_exit()[0], "the worker's exit")
+    link.quit()
+    assert link.join(WAIT_SECONDS)
+    until(lambda: not (fake_host.root / "runs/r/worker.key").exists(), "the agent's exit")
+    assert "Ann Lee" in (fake_host.root / "runs/r/logs/us-gpu1.err").read_text()
+    assert "Ann Lee" not in "".join(path.read_text() for path in launcher.folder.logs.iterdir())
+    assert "runs/r/logs/us-gpu1.err on its host" in launcher.folder.errors("us-gpu1").read_text()
 
 
 def test_deleting_the_folder_on_a_host_ends_its_worker_and_sets_the_host_up_again(launcher, fake_host):
