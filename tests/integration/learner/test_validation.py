@@ -91,7 +91,8 @@ def test_no_learner_of_a_private_run_sends_its_arguments(cluster, monkeypatch, i
         toy.train_to(1)
     settings = cluster.ask(AskStatus(telemetry_after=(0, 0))).script_settings
     assert settings["optimizer.lr"] == ("0.01",)
-    assert ("patients" in str(settings)) != is_private
+    assert ("command.--data" in str(settings)) != is_private
+    assert "patients" not in str(settings)
 
 
 def test_the_second_learner_validates_only_after_the_first_has_gone(cluster):

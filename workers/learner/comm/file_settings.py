@@ -1,7 +1,4 @@
-"""Describe a script's code and config files, by which `isles compare` tells its runs apart.
-
-No rule can tell a password from another word. So a config's text is sent only if the script's code contains it too.
-"""
+"""Describe a script's code and config files, by which `isles compare` tells its runs apart."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ import re
 import sys
 import tomllib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -19,6 +16,7 @@ from typing import Any, Final
 
 from isles.proto.config.credentials import REDACTED, is_secret_argument
 from isles.proto.observability.script_journal import CONFIG_SUFFIXES
+from isles.workers.learner.comm.harmless_text import shown_value, words_of
 
 FILE_PREFIX: Final = "file."
 """Precedes the path in the key of a file's digest."""
@@ -29,10 +27,13 @@ VALUES_MAX: Final = 200
 """Limits of the files that are not code, and of the values in all of them. Anything beyond is data."""
 MODULES_MAX: Final = 100
 """Further modules share one digest."""
-NUMBER: Final = re.compile(r"[-+]?\d+\.?\d*[eE][-+]?\d{1,3}")
-"""PyYAML reads `3e-4` as text."""
 KEY: Final = re.compile(r"[\w.-]+")
 """Any other key, such as a person's name, an address or a path, is data."""
+
+
+def code_words(directory: Path, names: Iterable[str]) -> set[str]:
+    """Return the words in the modules among these files."""
+    return words_of(_read(directory / name) for name in names if name.endswith(".py"))
 
 
 def file_settings(directory: Path, names: Sequence[str]) -> dict[str, str]:
@@ -42,7 +43,7 @@ def file_settings(directory: Path, names: Sequence[str]) -> dict[str, str]:
     texts = ((name, _read(directory / name)) for name in candidates)
     others = dict(islice(((name, text) for name, text in texts if _is_listed(name, text)), CONFIG_FILES_MAX))
     listed = dict(islice(modules.items(), MODULES_MAX))
-    found = _values(others, set(re.findall(r"\w+", " ".join(modules.values()))))
+    found = _values(others, words_of(modules.values()))
     found |= {FILE_PREFIX + name: _digest(name, text) for name, text in (others | listed).items()}
     if further := [text for name, text in modules.items() if name not in listed]:
         found[f"{FILE_PREFIX}*.py"] = _digest("*.py", "".join(further))
@@ -82,7 +83,7 @@ def _values(texts: Mapping[str, str], words: set[str]) -> dict[str, str]:
         if leaves and len(found) + len(leaves) <= VALUES_MAX:
             found["config"].append(name)
             for key, value in leaves:
-                found[key].append(REDACTED if is_secret_argument(key) else _shown(value, words))
+                found[key].append(REDACTED if is_secret_argument(key) else shown_value(value, words))
     return {key: (" " if key == "config" else "/").join(dict.fromkeys(values)) for key, values in found.items()}
 
 
@@ -105,10 +106,3 @@ def _leaves(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     for name, inner in value.items() if isinstance(value, dict) else enumerate(value):
         if KEY.fullmatch(str(name)):
             yield from _leaves(f"{key}.{name}", inner)
-
-
-def _shown(value: Any, words: set[str]) -> str:
-    if isinstance(value, list):
-        return f"[{', '.join(_shown(one, words) for one in value)}]"
-    is_safe = not value or isinstance(value, int | float) or str(value) in words or NUMBER.fullmatch(str(value))
-    return str(value) if is_safe else REDACTED

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Final
 
@@ -16,14 +15,13 @@ from isles.proto.config.credentials import REDACTED, is_secret_argument, redact_
 from isles.proto.errors import printable
 from isles.proto.messages import SCRIPT_TEXT_MAX
 from isles.proto.observability.script_observer import observer
-from isles.workers.learner.comm.file_settings import FILE_PREFIX, file_settings
+from isles.workers.learner.comm.file_settings import FILE_PREFIX, code_words, file_settings
+from isles.workers.learner.comm.harmless_text import shown_words, words_of
 from isles.workers.learner.optimizers.copies import nested_optimizers
 from isles.workers.learner.optimizers.declared_settings import DeclaredSettings
 
 OWN_SETTINGS_MAX: Final = 128
 """Of the command and the optimizers. With the limits for files, this stays within `SCRIPT_SETTINGS_MAX`."""
-NAME: Final = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=|$)|(\+*[A-Za-z][\w./-]*)=(?=[^=])")
-"""Starts an argument: an option, or an assignment such as Hydra's."""
 
 
 def script_settings(optimizers: Sequence[Optimizer], *, is_private: bool, has_trained: bool) -> dict[str, str]:
@@ -34,14 +32,13 @@ def script_settings(optimizers: Sequence[Optimizer], *, is_private: bool, has_tr
         is_private: Leave out the command and the files, which may name the data, and any other text of the script's.
         has_trained: Whether the run has merged work. An optimizer with state may then be anywhere in its schedule.
     """
-    found = {} if is_private else _command(sys.argv)
+    files = {} if is_private else file_settings(Path(observer().directory), observer().inputs())
+    found = {} if is_private else _command(sys.argv, _known_words(files))
     inner = [optimizer for optimizer, is_wrapper in nested_optimizers(optimizers) if not is_wrapper]
     if not (has_trained and any(getattr(optimizer, "state", None) for optimizer in inner)):
         found = _optimizers(inner, is_private=is_private) | found
 
-    found = dict(list(found.items())[:OWN_SETTINGS_MAX])
-    if not is_private:
-        found |= file_settings(Path(observer().directory), observer().inputs())
+    found = dict(list(found.items())[:OWN_SETTINGS_MAX]) | files
 
     def shown(text: str) -> str:
         return printable(redact_argument(text, os.environ))[:SCRIPT_TEXT_MAX]
@@ -52,18 +49,20 @@ def script_settings(optimizers: Sequence[Optimizer], *, is_private: bool, has_tr
     return {shown(key): REDACTED if is_secret(key, value) else shown(value) for key, value in found.items()}
 
 
-def _command(argv: Sequence[str]) -> dict[str, str]:
+def _command(argv: Sequence[str], known: set[str]) -> dict[str, str]:
     """Give each word to the name before it, or to the program if there is none."""
     key = "command"
     words = {key: [PurePath(program).name for program in argv[:1]]}
-    for word in argv[1:]:
-        awaits_secret = is_secret_argument(key) and not words[key] and not word.startswith("--")
-        if not awaits_secret and (name := NAME.match(word)):
-            key = f"command.{name[1] or name[2]}"
-            words.setdefault(key, []).extend(filter(None, [word[name.end() :]]))
-        else:
-            words[key].append(word)
+    for name, value in shown_words(argv[1:], known):
+        key = f"command.{name}" if name else key
+        words.setdefault(key, []).extend(filter(None, [value]))
     return {key: " ".join(given) or "true" for key, given in words.items()}
+
+
+def _known_words(files: Mapping[str, str]) -> set[str]:
+    """Return the words of the script's code, and the names of the files and keys that `files` sends anyway."""
+    paths = {key.removeprefix(FILE_PREFIX) for key in files if key.startswith(FILE_PREFIX)}
+    return code_words(Path(observer().directory), observer().inputs()) | words_of(files) | paths
 
 
 def _optimizers(optimizers: Sequence[Optimizer], *, is_private: bool) -> dict[str, str]:

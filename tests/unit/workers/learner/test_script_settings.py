@@ -11,6 +11,7 @@ from isles.workers.learner.comm.script_settings import script_settings
 @pytest.fixture
 def describe(monkeypatch):
     monkeypatch.setattr("isles.workers.learner.comm.script_settings.file_settings", lambda *_: {})
+    monkeypatch.setattr("isles.workers.learner.comm.script_settings.code_words", lambda *_: {"fit", "model", "depth"})
 
     def call(*arguments, optimizers=(), is_private=False, has_trained=False):
         monkeypatch.setattr("sys.argv", ["/project/train.py", *arguments])
@@ -49,6 +50,16 @@ def test_arguments_are_listed_by_name(describe):
         ["--slack-webhook", "https://host/hunter"],
         ["--ping", "https://host/hunter01-2345-6789-abcd-0123456789ab"],
         ["hunter-from-a-variable"],
+        ["--db-pw", "Tulip-hunter-41"],
+        ["--login", "clerk:hunter"],
+        ["--login", "hunter=a"],
+        ["--login", "-hunter"],
+        ["-p", "hunter"],
+        ["-phunter"],
+        ["model.depth=hunter"],
+        ["--sizes", '[8,"hunter"]'],
+        ["--db", '{"pw":"hunter"}'],
+        ["hunter"],
     ],
     ids=" ".join,
 )
@@ -57,6 +68,11 @@ def test_secrets_are_left_out(describe, monkeypatch, words):
     settings = describe(*words, "--lr", "0.1")
     assert "hunter" not in str(settings)
     assert settings["command.--lr"] == "0.1"
+
+
+def test_numbers_switches_and_the_words_of_the_code_are_sent(describe):
+    values = ["8,16", "[0.9, 0.95]", "True", "false", "null", "1e-3", "fit"]
+    assert describe("--values", *values, "unfit")["command.--values"] == " ".join([*values, "***"])
 
 
 def test_any_command_line_fits_into_a_message(describe):
