@@ -1,7 +1,7 @@
 """The allowed and revoked keys of a run with several brokers, in the shared index and in key folders.
 
 Copies are merged by union, and a revoked key stays revoked. A stale folder can therefore neither
-bring back a revoked key nor remove an added one.
+bring back a revoked key nor remove an added one. A key that is deleted from a folder's list counts as revoked.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, Self
 
 from pydantic import ValidationError
 
-from isles.proto.auth.key_files import PUBLIC_MODE, read_allow_list, write_allow_list
+from isles.proto.auth.key_files import PUBLIC_MODE, listed_mark, read_allow_list, read_listed_marks, write_allow_list
 from isles.proto.auth.keys import ALLOWED_MAX, AllowedKey, AllowList, Part, Z85Key, is_key
 from isles.proto.errors import ConfigError, StoreError
 from isles.proto.runtime.atomic_files import atomic_write
@@ -94,6 +94,15 @@ def read_key_state(folder: Path) -> KeyState:
         if line and not line.startswith("# ") and not is_key(line):
             raise ConfigError(f"Line {number} of {path} is not a public key. Correct it, or restore the file.")
     return KeyState(allowed=allowed, revoked=tuple(sorted(set(filter(is_key, lines)))))
+
+
+def deleted_keys(folder: Path, shared: KeyState) -> tuple[str, ...]:
+    """Return the keys of `shared` that a folder's list once had, and has no longer. Raises ConfigError."""
+    marks = set(read_listed_marks(folder) or ())  # first, so that a key that is added meanwhile is not among them
+    listed = read_allow_list(folder)
+    return tuple(
+        key.public for key in shared.allowed if listed_mark(key.public) in marks and not listed.find(key.public)
+    )
 
 
 def write_key_state(folder: Path, state: KeyState, before: KeyState) -> None:

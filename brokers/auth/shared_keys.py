@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from isles.brokers.auth.allow_list import AllowListFile, file_stamp
-from isles.brokers.auth.key_state import REVOKED_FILE, KeyState, read_key_state, write_key_state
+from isles.brokers.auth.key_state import REVOKED_FILE, KeyState, deleted_keys, read_key_state, write_key_state
 from isles.brokers.store.index import ALLOW_LIST, Index
-from isles.proto.auth.key_files import ALLOW_LIST_FILE
+from isles.proto.auth.key_files import ALLOW_LIST_FILE, read_listed_marks, write_allow_list
 from isles.proto.auth.keys import AllowList
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import Logger
@@ -52,6 +52,7 @@ class SharedAllowList(AllowListFile):
 
         def join(data: bytes | None) -> bytes:
             state = KeyState.unpack(data).merged(self._local)
+            state = state.merged(KeyState(revoked=deleted_keys(folder, state)))
             is_successor = state.broker in self._local.revoked and public not in state.revoked
             if state.broker not in (None, public) and not is_successor:
                 raise state.mismatch(folder, public)
@@ -77,23 +78,32 @@ class SharedAllowList(AllowListFile):
 
     def _merge_folder(self) -> None:
         before, self._local = self._local, read_key_state(self._folder)
-        if self._state.merged(self._local).pack() != self._state.pack():
-            self._state = merge_into_index(self._shared, self._local)
+        changes = self._local.merged(KeyState(revoked=self._deleted_since(before)))
+        if self._state.merged(changes).pack() != self._state.pack():
+            self._state = merge_into_index(self._shared, changes)
         if names := self._local.left_out(key for key in before.allowed if self._state.allowed.find(key.public)):
             text = (
-                f"{self._folder / ALLOW_LIST_FILE} no longer lists {', '.join(names)}, but the shared allow-list still "
-                "does. To withdraw a key, use " + advised("keys", "revoke") + "."
+                f"{self._folder / ALLOW_LIST_FILE} was replaced by a copy that never listed {', '.join(names)}. The "
+                "shared allow-list still does. To withdraw a key, use " + advised("keys", "revoke") + "."
             )
             self._logger.warning("keys.kept", text=text)
         self._state.check_includes(self._local.allowed)
         with suppress(OSError, ConfigError):  # the folder may be read-only
             self._write_back()
 
+    def _deleted_since(self, before: KeyState) -> tuple[str, ...]:
+        """Return the keys that the user has deleted. A list that isles has not marked is taken at its word."""
+        if read_listed_marks(self._folder) is not None:
+            return deleted_keys(self._folder, self._state)
+        return tuple(key.public for key in before.allowed if not self._local.allowed.find(key.public))
+
     def _write_back(self) -> None:
         """Update the folder, so that `isles keys` on this machine knows the keys that were added on another."""
         with open_folder(self._folder) as folder:
             if try_lock(folder) and read_key_state(self._folder).pack() == self._local.pack():
                 write_key_state(self._folder, self._state, self._local)
+                if read_listed_marks(self._folder) is None:
+                    write_allow_list(self._folder, self._state.allowed)
 
 
 def embedded_allow_list(folder: Path, public: str, index: Index, logger: Logger) -> AllowListFile:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from isles.brokers.auth.key_state import KeyState, read_key_state, write_key_state
+from isles.brokers.auth.key_state import KeyState, deleted_keys, read_key_state, write_key_state
 from isles.proto.auth.key_files import (
     ALLOW_LIST_FILE,
     BROKER_FILE,
@@ -254,7 +254,7 @@ class KeyFolder:
                 )
             if not stored.belongs_to(public, state):
                 raise stored.mismatch(self.path, public)
-            return merge_into_index(shared, state)
+            return merge_into_index(shared, state.merged(KeyState(revoked=deleted_keys(self.path, stored))))
 
     def _make(self, now_unix: int) -> bool:
         if self.exists:

@@ -5,9 +5,11 @@ Writes are atomic. A file that is missing, corrupt, too large or accessible to o
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
 import tomllib
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +29,7 @@ ALLOW_LIST_BYTES_MAX: Final = 1 << 20
 """Maximum size of the allow-list. 4096 entries with the longest names take 700 KB."""
 BROKER_FILE: Final = "broker.key"
 ALLOW_LIST_FILE: Final = "allowed.toml"
+LISTED_PREFIX: Final = "# Keep this line, which tells a deleted key from one that an old copy lacks:"
 BROKER_NAME: Final = "broker"
 """Reserved key name: its file holds the broker's own key."""
 KEY_FILES: Final = "*.key"
@@ -79,6 +82,20 @@ def read_allow_list(folder: Path) -> AllowList:
     """Load the allow-list from a key folder. Raises ConfigError if the file is unusable."""
     path = folder / ALLOW_LIST_FILE
     return _read(path, AllowList, ALLOW_LIST_BYTES_MAX, "allow-list", _NEW_FOLDER, is_secret=False)
+
+
+def listed_mark(public: str) -> str:
+    return hashlib.sha256(public.encode()).hexdigest()[:12]
+
+
+def read_listed_marks(folder: Path) -> list[str] | None:
+    """Return the marks of all keys that this copy of the allow-list has had, or None if it does not say."""
+    path, text = folder / ALLOW_LIST_FILE, ""
+    with suppress(OSError):
+        if path.is_file() and path.stat().st_size <= ALLOW_LIST_BYTES_MAX:  # a pipe would block
+            text = path.read_text(encoding="ascii", errors="replace")
+    _, prefix, rest = text.partition(LISTED_PREFIX)
+    return rest.partition("\n")[0].split() if prefix else None
 
 
 class KeyWatch:
@@ -220,7 +237,8 @@ def write_broker_key(folder: Path, key: BrokerKey) -> None:
 
 def write_allow_list(folder: Path, allowed: AllowList) -> None:
     """Write the allow-list, which a running broker reloads automatically. Raises ConfigError."""
-    lines = ["# Clients that the broker accepts. Written by `isles keys`."]
+    marks = {*(read_listed_marks(folder) or ()), *(listed_mark(key.public) for key in allowed.keys)}
+    lines = ["# Clients that the broker accepts. Written by `isles keys`.", " ".join([LISTED_PREFIX, *sorted(marks)])]
     for key in allowed.keys:
         lines += ["", "[[keys]]", f'name = "{key.name}"', f'role = "{key.role}"', f'public = "{key.public}"']
         lines.append(f"made_unix = {key.made_unix}")

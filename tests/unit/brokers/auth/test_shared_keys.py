@@ -124,12 +124,42 @@ def test_a_damaged_folder_does_not_delay_a_revocation(here, there, index):
         broker.poll()
 
 
-def test_a_key_that_vanishes_from_the_file_stays_with_a_warning(here, index):
+def test_a_key_that_an_old_copy_of_the_file_lacks_stays_with_a_warning(here, there, index):
+    here.add("new", "worker", 1)
     logger = ListLogger()
     broker = start(here, index, logger)
-    (here.path / "allowed.toml").write_text("keys = []\n")
-    assert names(broker) == names(broker) == ["old"]
+    shutil.copy(there.path / "allowed.toml", here.path)
+    assert names(broker) == names(broker) == ["old", "new"]
     assert [event for _, event, _ in logger.records] == ["keys.kept"]
+
+
+def delete_entry(keys, name):
+    parts = (path := keys.path / "allowed.toml").read_text().split("[[keys]]")
+    path.write_text("[[keys]]".join(part for part in parts if f'name = "{name}"' not in part))
+
+
+@pytest.mark.parametrize("next_reader", ["running broker", "new broker", "isles keys", "isles keys --index"])
+def test_a_key_that_is_deleted_from_the_file_is_revoked_everywhere(here, there, index, next_reader):
+    active, standby = start(here, index), start(there, index)
+    delete_entry(here, "old")
+    if next_reader.startswith("isles keys"):
+        KeyFolder(here.path, URL if "--index" in next_reader else "").add("new", "worker", 1)
+    assert "old" not in names(active if next_reader == "running broker" else start(here, index))
+    assert "old" not in names(standby) + names(start(there, index))
+
+
+def test_a_file_without_marks_revokes_what_it_drops(here, index):
+    broker = start(here, index)
+    (here.path / "allowed.toml").write_text("keys = []\n")
+    assert names(broker) == []
+
+
+def test_a_file_of_0_14_0_is_marked_by_its_broker(here, index):
+    first, _marks, *entries = (path := here.path / "allowed.toml").read_text().splitlines(keepends=True)
+    path.write_text("".join([first, *entries]))
+    assert names(start(here, index)) == ["old"]
+    delete_entry(here, "old")
+    assert names(start(here, index)) == []
 
 
 def test_a_name_with_two_roles_is_reported_until_one_is_revoked(here, there, index):
