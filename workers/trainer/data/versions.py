@@ -8,8 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-DATA_VERSION: Final = 12
+DATA_VERSION: Final = 13
 """The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
+LAST_CORRECTION: Final = 12
+"""Later versions only read more kinds of files, so a run of this one gains nothing by them."""
 MODEL_VERSION: Final = 3
 """The same for a change to the model's class, adapters or arithmetic."""
 
@@ -108,6 +110,8 @@ class DataRules:
     """The context fits the supplied validation rows, however many training rows there are."""
     keeps_multi_label_heads = _Since(12)
     """The kept head of a multi-label classifier still scores each label on its own."""
+    reads_records_by_id = _Since(13)
+    """A JSON object may map IDs to records."""
 
 
 @dataclass(frozen=True)

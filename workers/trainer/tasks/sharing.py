@@ -19,7 +19,7 @@ from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run.record import Scalar
 from isles.workers.learner.task_names import BUILT_IN_TASKS
 from isles.workers.trainer.data.settings import split_sources
-from isles.workers.trainer.data.versions import DATA_VERSION
+from isles.workers.trainer.data.versions import DATA_VERSION, LAST_CORRECTION
 from isles.workers.trainer.tasks.settings import TaskSettings
 
 _HUB_SOURCES: Final = marks_of(TaskSettings, HubSource)
@@ -90,7 +90,7 @@ def implied(name: str) -> Scalar:
 def older_data_rules(task: str, record: Mapping[str, Scalar]) -> str:
     """Return a warning if a run of a built-in task reads its data by the rules of an earlier release, or else ""."""
     version = record.get("data_version", implied("data_version"))
-    if task not in BUILT_IN_TASKS or "data" not in record or version == DATA_VERSION:
+    if task not in BUILT_IN_TASKS or "data" not in record or version in range(LAST_CORRECTION, DATA_VERSION + 1):
         return ""
     return (
         f"This run keeps data version {version}, so that its examples stay the same. Version {DATA_VERSION} corrects "

@@ -33,6 +33,7 @@ from isles.workers.trainer.data.formats.encoding import (
     open_text,
     refuse_utf_8,
 )
+from isles.workers.trainer.data.formats.misread_tables import DELIMITERS, foreign_dialect, single_quotes
 from isles.workers.trainer.data.formats.quoting import JoinedRows, fits, tsv_quoting
 from isles.workers.trainer.data.formats.tokens import token_blocks
 from isles.workers.trainer.data.formats.workbooks import workbook_records
@@ -315,6 +316,8 @@ def _json_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> R
             record.pop("version", None)
             Report(notes, place).ignored("field", record, "To use a field outside the records, copy it into each.")
             yield from ((f"{place}, record {number}", item) for number, item in enumerate(items, 1))
+        elif layouts.maps_ids_to_records(fields) and path.suffix != ".jsonl":
+            yield from ((f"{place}, record {number}", item) for number, item in enumerate(fields.values(), 1))
         else:
             yield place, record
 
@@ -341,7 +344,7 @@ def _csv_header(lines: list[str], layouts: Layouts) -> tuple[int, str, list[str]
     """Return the line index, delimiter and cells of the first row that names a layout, else of the likeliest header."""
     rows: list[tuple[int, str, list[str]]] = []
     for index, line in enumerate(lines):
-        cells = {mark: next(csv.reader([line], delimiter=mark, skipinitialspace=True), []) for mark in ",\t;|"}
+        cells = {mark: next(csv.reader([line], delimiter=mark, skipinitialspace=True), []) for mark in DELIMITERS}
         for delimiter in sorted(cells, key=lambda mark: -len(cells[mark])):
             if layouts.matching(cells[delimiter]):
                 # An earlier row of the same width is the real header, and this one is data such as "7,text".
@@ -382,6 +385,8 @@ def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Re
     start, delimiter, header = _csv_header(head, layouts)
     if len(header) == 1 and ".tsv" in path.name.lower():
         delimiter = "\t"
+    if not layouts.matching(header) and delimiter != "\t" and (cause := foreign_dialect(head[start:], delimiter)):
+        raise UsageError(f"Cannot read {path}. {cause}")
     for number, line in enumerate(head[:start], 1):
         if line.strip(f'{delimiter}" \n'):
             notes.skip("title row", "above the header", f"{path}, line {number}")
@@ -414,6 +419,7 @@ def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Re
         if not "".join(row).strip():
             continue
         if not fits(row, len(header)):
+            remedy = single_quotes(row_lines, delimiter, len(header)) or remedy
             raise UsageError(f"{place}: expected {len(header)} cells but found {len(row)}. {remedy}")
         if row == header:
             notes.skip("row", "repeats the header", place)

@@ -183,6 +183,13 @@ class Layouts:
         is_record_field = self._rules.standardises_chats and ((name,) in UNSUPPORTED or self.is_message(items[0]))
         return bool(self.matching(items[0]) or self.text_column(items[:PROBED_RECORDS])) and not is_record_field
 
+    def maps_ids_to_records(self, fields: Row) -> bool:
+        """Return whether a JSON file's outer object, which fits no layout, has only objects with a key in common."""
+        records = list(fields.values())
+        if not self._rules.reads_records_by_id or len(records) < 2 or any(type(one) is not dict for one in records):
+            return False
+        return bool(set(records[0]).intersection(*records[1:PROBED_RECORDS]))
+
     def text_column(self, records: Iterable[Any]) -> str | None:
         """Return the lone text column of records that fit no layout and are no part of a conversation; or None."""
         if not self._finds_text:

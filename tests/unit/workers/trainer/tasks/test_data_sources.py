@@ -132,13 +132,13 @@ def test_a_run_that_neither_streams_nor_mixes_records_no_such_settings(sources):
     )
 
 
-def test_a_new_run_has_data_version_12_and_a_stored_run_keeps_its_own(sources):
+def test_a_new_run_has_data_version_13_and_a_stored_run_keeps_its_own(sources):
     own = {"data": sources[0]}
     records = [
         record_of(own),
-        *(record_of(own | {"data_version": version}) for version in (11, 10, 9, 8, 7, 6, 5, 4, 3, 2)),
+        *(record_of(own | {"data_version": version}) for version in (12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2)),
     ]
-    assert [make_task(record, "gpt", own).settings["data_version"] for record in records] == [*range(12, 1, -1)]
+    assert [make_task(record, "gpt", own).settings["data_version"] for record in records] == [*range(13, 1, -1)]
 
 
 def test_a_joining_worker_needs_the_same_listing(sources):

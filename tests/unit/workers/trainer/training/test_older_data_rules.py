@@ -30,11 +30,12 @@ def test_the_warning_names_the_version_and_the_guide(task, stored, version):
     ("task", "settings", "version"),
     [
         ("hf", {"data": "rows.csv", "data_version": DATA_VERSION}, 3),
+        ("hf", {"data": "rows.csv", "data_version": 12}, 3),
         ("hf", {"data": "rows.csv", "data_version": 8}, 0),
         ("own:Task", {"data": "rows.csv"}, 3),
         ("gpt", {}, 3),
     ],
-    ids=["current rules", "new run", "custom task", "corpus"],
+    ids=["current rules", "no later correction", "new run", "custom task", "corpus"],
 )
 def test_other_runs_get_no_warning(task, settings, version):
     assert warnings_of(task, settings, version) == []
