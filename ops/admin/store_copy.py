@@ -16,9 +16,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from isles.brokers.core import ledger
 from isles.brokers.store.blobs import BlobStore, DiskFullError, FolderBlobs, MissingBlobError
 from isles.brokers.store.errors import SnapshotLostError
-from isles.brokers.store.index import ALLOW_LIST, RUN_RECORD
+from isles.brokers.store.index import ALLOW_LIST, RUN_RECORD, Index
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.places import Place, query_index, read_store
@@ -135,10 +136,18 @@ def _copy_index(snapshot: Store, target: Store, copied: set[str], lost: frozense
         index.delete_blob(*digests - copied - lost)
         index.delete_value(INCOMPLETE)
         sizes = [blob.size_bytes for blob in index.blobs() if blob.digest in copied]
-        result = Copied(index.sums().rounds, len(sizes), sum(sizes), lost)
+        result = Copied(_count_rounds(index), len(sizes), sum(sizes), lost)
     for digest in copied - digests:
         target.blobs.delete(digest)
     return result
+
+
+def _count_rounds(index: Index) -> int:
+    """Count as the status does, without the rounds of the buffers' fragment. A damaged record must not stop a copy."""
+    with suppress(ValueError):
+        if record := ledger.run_record(index):
+            return record.round_of({head.fragment: head.version for head in index.heads()})
+    return index.sums().rounds
 
 
 @contextmanager

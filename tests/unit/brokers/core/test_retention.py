@@ -10,6 +10,7 @@ from isles.brokers.core import ledger
 from isles.brokers.core.retention import newest_checkpoint
 from isles.brokers.core.rollback_points import all_points, put_points
 from isles.brokers.routing.rollback import roll_back
+from isles.ops.admin import store_copy
 from isles.ops.audit.lost_blobs import needed_to_resume
 from isles.proto.messages import (
     AskHistory,
@@ -457,3 +458,4 @@ def test_a_buffer_fragment_is_merged_but_excluded_from_the_token_mean(
     assert isinstance(status, Status)
     assert [info.version for info in status.fragments] == [1, 0, 1]
     assert (status.totals.tokens_merged, status.progress) == (50.0, 0.05), "the mean over fragments 0 and 1"
+    assert store_copy._count_rounds(empty_broker.index) == status.totals.rounds_committed == 1
