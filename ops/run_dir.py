@@ -44,6 +44,7 @@ FIRST_PORTS: Final = range(18_000, 29_000, 3)
 """Below the ephemeral range, where any outgoing connection could take a port before the broker binds it."""
 EPOCH_FILE: Final = "tokens_per_epoch"
 """Lets a resumed run speak of epochs."""
+COMMAND_FILE: Final = "script-command"
 FLAGS_FILE: Final = "start-flags"
 """The flags of the last start that are no settings. An event command may hold a secret, so only its owner reads it."""
 STOP_FILE: Final = "stop-requested"
@@ -318,6 +319,18 @@ class RunFolder:
             (self.path / FLAGS_FILE).unlink(missing_ok=True)
             if flags:
                 atomic_files.atomic_write(self.path / FLAGS_FILE, shlex.join(flags), mode=0o600, is_durable=False)
+
+    def read_command(self) -> str:
+        """Return the script's command for a hint, quoted for a shell. Releases up to 0.14.0 did not keep it."""
+        try:
+            return (self.logs / COMMAND_FILE).read_text(encoding="utf-8")
+        except OSError, ValueError:
+            return "python SCRIPT ..."
+
+    def write_command(self, words: Sequence[str]) -> None:
+        """Keep a command that has no secret."""
+        with contextlib.suppress(OSError, ValueError):  # it serves only a hint
+            atomic_files.atomic_write(self.logs / COMMAND_FILE, shlex.join(words), mode=0o600, is_durable=False)
 
     def read_summary(self) -> dict[str, Any] | None:
         """Read the summary of the last completed start. Return None if it is missing or unreadable."""

@@ -68,7 +68,7 @@ def _finish(run: Path | None, broker: str | None, key: Path | None, cooldown: fl
             time.sleep(POLL_SECONDS)
         print_new_summary(folder, earlier)
     elif folder.read_state().has_script:
-        click.echo(f"To tell the workers and write the results: isles up {quote(str(run))} -- COMMAND")
+        click.echo(f"To tell the workers and write the results: isles up {quote(str(run))} -- {folder.read_command()}")
     else:  # the workers of other machines learn of the end only from a broker at the run's own address
         return subprocess.call(isles_command("up", f"--run-dir={run}"))
     return 0

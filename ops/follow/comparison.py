@@ -24,6 +24,8 @@ from isles.workers.trainer.training.saved_models import is_result
 
 BILL_COLUMNS: Final = ("run", "whole time", "training", "worker time", "payload that left")
 IMPLIED_PREFIX: Final = re.compile(r"^(task|run|command|file)\.")
+LOOP_PREFIX: Final = "task.script_loop"
+"""Begins the keys with which isles records a script's loop. The budget shows its length."""
 
 
 class Result(NamedTuple):
@@ -171,7 +173,8 @@ def _differences(run: Result, runs: Sequence[Result]) -> Iterator[str]:
     peers = [one for one in runs if one.summary.task == run.summary.task]
     if len(peers) < len(runs):
         yield f"task={run.summary.task or 'script'}"
-    for key in filter(run.knows, sorted({key for one in peers for key in one.settings})):
+    keys = {key for one in peers for key in one.settings if not key.startswith(LOOP_PREFIX)}
+    for key in filter(run.knows, sorted(keys)):
         if len({one.settings.get(key) for one in peers if one.knows(key)}) > 1:
             value = str(run.settings.get(key, "default"))[: 8 if key.endswith("_digest") else None].replace("\n", ",")
             yield f"{IMPLIED_PREFIX.sub('', key)}={value}"

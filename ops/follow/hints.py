@@ -100,7 +100,7 @@ class Hints:
         return [("resume", self._longer(folder, task, "")), ("logs", str(folder.logs))]
 
     def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
-        words = (self._source(folder), flag, folder.read_start_flags(), "" if task else "-- COMMAND")
+        words = (self._source(folder), flag, folder.read_start_flags(), "" if task else f"-- {folder.read_command()}")
         return " ".join(filter(None, (f"{self._isles} up", *words)))
 
     def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:

@@ -28,6 +28,7 @@ from isles.proto.observability.script_journal import (
     journal_in,
     read_states,
 )
+from isles.workers.learner.comm.harmless_text import shown_words, words_of
 
 VERSION_FILE: Final = "last-script.json"
 DIRECTORY_FILE: Final = "script-directory"
@@ -46,6 +47,7 @@ def recording_script(command: Sequence[str], folder: RunFolder) -> Iterator[None
     if edits := forget_edits(journal_in(folder.logs)):
         click.echo(f"{edits_text(edits)} since the last start. The run goes on with the edit.", err=True)
     before = script_digests(command)
+    folder.write_command(hinted_command(command))
     atomic_write(folder.logs / DIRECTORY_FILE, json.dumps(os.getcwd()))
     atomic_write(folder.logs / VERSION_FILE, json.dumps({key: before[key] for key in before if _is_code(key)}))
     yield
@@ -54,6 +56,21 @@ def recording_script(command: Sequence[str], folder: RunFolder) -> Iterator[None
     edits = observed_edits(journal_in(folder.logs))
     outputs = (name for name in edits if not name.endswith(CODE_SUFFIXES + CONFIG_SUFFIXES))
     append_entries(journal_in(folder.logs), ((name, FORGOTTEN) for name in outputs))
+
+
+def hinted_command(command: Sequence[str]) -> list[str]:
+    """Return a command with `...` for each value that may be a secret. A path that exists here is none."""
+    code = (Path(word) for word in command if word.endswith(CODE_SUFFIXES) and file_digest(word))
+    known = words_of(path.read_text(encoding="utf-8", errors="replace") for path in code)
+    hinted = list(command[:1])
+    for before, word, (name, value) in zip(command, command[1:], shown_words(command[1:], known), strict=False):
+        rest = word.removeprefix(name).removeprefix("=") if name else word
+        is_program = (
+            before == "-m" and not any(one.endswith(CODE_SUFFIXES) for one in hinted) and hinted.count("-m") == 1
+        )
+        is_harmless = value == rest or is_program or os.path.exists(rest)
+        hinted.append(word if is_harmless else f"{word.removesuffix(rest)}...")
+    return hinted
 
 
 def check_unchanged(command: Sequence[str], folder: RunFolder) -> None:

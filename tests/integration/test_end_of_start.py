@@ -59,7 +59,7 @@ def test_a_start_waits_for_the_end_command_of_the_last_and_the_hint_has_its_flag
     slow = on_end("touch began; until [ -e go ]; do sleep 0.1; done")
     isles(*UP, "--detach", "--time-limit=1h30m", slow, *SCRIPT)
     hint = isles(ISLES, "stop", "run").partition("resume")[2].splitlines()[0]
-    assert shlex.split(hint)[4:] == ["--detach", "--time-limit", "90m", *slow.split("=", 1), "--", "COMMAND"]
+    assert shlex.split(hint)[4:] == ["--detach", "--time-limit", "90m", *slow.split("=", 1), *SCRIPT]
     until(Path("began").exists, "the command")
     with subprocess.Popen([*UP, "--detach", *SCRIPT], stdout=subprocess.DEVNULL) as second:
         try:

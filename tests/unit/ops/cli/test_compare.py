@@ -88,6 +88,12 @@ def test_a_scripts_arguments_are_compared_only_where_they_are_known(compare):
     assert differing == ["--lr=0.1", "optimizer.lr=0.1", "--lr=default", "optimizer.lr=0.2", "optimizer.lr=0.3", ""]
 
 
+def test_the_length_of_a_scripts_loop_shows_only_as_its_budget(compare):
+    for name, steps in {"a": 20, "b": 40}.items():
+        write(name, {"run.tokens": steps, "task.script_loop": "steps", "task.script_loop_stop": steps + 1}, task="")
+    assert [line.rpartition("set 1")[2].strip() for line in compare(".")[1:]] == ["tokens=20", "tokens=40"]
+
+
 def test_config_values_are_compared_across_files_and_a_file_where_both_runs_used_it(compare):
     write("a", {"config": "a.yaml", "config.lr": "0.1", "file.a.yaml": "aa", "file.net.py": "11"}, task="")
     write("b", {"config": "b.yaml", "config.lr": "0.2", "file.b.yaml": "bb", "file.net.py": "22"}, task="")

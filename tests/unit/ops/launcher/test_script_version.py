@@ -8,7 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.launcher.script_version import VERSION_FILE, check_unchanged, recording_script, script_digests
+from isles.ops.launcher.script_version import (
+    VERSION_FILE,
+    check_unchanged,
+    hinted_command,
+    recording_script,
+    script_digests,
+)
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError
 from isles.proto.observability.script_journal import file_digest, journal_in, observing_variables, read_states
@@ -161,3 +167,21 @@ def test_a_users_own_sitecustomize_still_runs():
     command = [sys.executable, "show.py"]
     assert finish(command) == "own\n"
     assert_refused(command, "src/sitecustomize.py")
+
+
+@pytest.mark.parametrize(
+    ("command", "hinted"),
+    [
+        ("python -u run.py --lr=3e-4 --act gelu --data rows", None),
+        ("python -m lab.train --amp", None),
+        (
+            "python run.py --db-pw Tulip --login=clerk:Cedar -pMaple -m Oak",
+            "python run.py --db-pw ... --login=... ... -m ...",
+        ),
+    ],
+)
+def test_a_hint_repeats_the_command_without_what_may_be_a_secret(tmp_path, monkeypatch, command, hinted):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "run.py").write_text("choices = ['gelu']")
+    (tmp_path / "rows").mkdir()
+    assert " ".join(hinted_command(command.split())) == (hinted or command)
