@@ -58,7 +58,8 @@ NUM_TENSORS: Final = 256
 TEXT: Final = """Predict whether a run pays: its time, that of one machine, and the speed-up at equal loss.
 
 Give it the flags and the script of `isles up`. It times a few steps of each worker and the links to the hosts, and
-leaves no run behind. With --sites N, it times one worker here, and plans for N such machines.
+leaves no run behind. Your code cannot change your files meanwhile. With --sites N, it times one worker here, and plans
+for N such machines.
 
 With only --model or --parameters, nothing runs, and the flags describe the sites. Without those too, it plans the
 published case: 5B parameters, 8 sites, 1 s steps, H = 24 and 24 fragments.
@@ -77,6 +78,10 @@ def build(name: str) -> click.Command:
         click.Option(["--parameters"], metavar="N", help="Model size, such as 350M or 5B.  [default: 5B]"),
         click.Option(["--details"], is_flag=True, help="Add the links, cores, memory, disk space and egress cost."),
         click.Option(["--json", "is_json"], is_flag=True, help="Print one JSON object instead of text."),
+        click.Option(
+            ["--allow-writes", "allowed_writes"], multiple=True, metavar="FOLDER",
+            help="Let your code change the files in this folder during a trial. Repeatable; / ends all protection.",
+        ),
         click.Option(
             ["--plot"], type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
             help="Write a plot to this .png or .svg file.",
@@ -111,6 +116,7 @@ def _run(
     details: bool,
     is_json: bool,
     plot: Path | None,
+    allowed_writes: Sequence[str],
     script: Sequence[str],
     config_file: Path | None,
     assignments: Sequence[str],
@@ -130,7 +136,7 @@ def _run(
         if parameters or gpu_memory:
             flag = "--parameters" if parameters else "--gpu-memory"
             raise UsageError(f"{flag} plans without a trial. Leave it out, or the script and the flags of `isles up`.")
-        fleet = plan_trial(stated, source, config_file, assignments, script)
+        fleet = plan_trial(stated, source, config_file, assignments, script, allowed_writes)
     else:
         settings, gpu = _plan_flags(stated, source, parameters, gpu_memory, measure=measure)
         fleet, given = fleet_of_flags(settings), {one.key.removeprefix(f"{SECTION}.") for one in stated}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -51,6 +52,7 @@ def plan_trial(
     config_file: Path | None,
     assignments: Sequence[str],
     script: Sequence[str],
+    allowed_writes: Sequence[str],
 ) -> Fleet:
     """Run the trial, and describe its fleet. `source` has the task settings that name the model."""
     from isles.ops.launcher.trial import run_trial
@@ -74,7 +76,8 @@ def plan_trial(
             "--sites plans for machines like this one, with a worker each. Leave out --workers and --hosts."
         )
 
-    config, found = run_trial(StartRequest(requested, assignments, script, lambda _: None, False, False))
+    request = StartRequest(requested, assignments, script, lambda _: None, False, False)
+    config, found = run_trial(request, [os.path.abspath(os.path.expanduser(path)) for path in allowed_writes])
     outers, cores = config.section("up", UpSettings).outers, available_cores()
     machine = {"outers": outers, "cores_per_outer": max(1, cores // outers)}
     settings = settings.model_copy(update=machine | settings.model_dump(include=settings.model_fields_set & {*machine}))

@@ -159,7 +159,9 @@ def main(arguments: Sequence[str]) -> int:
     if command == "plan-keys":
         return _logging_errors("keys", _deliver_plan)
     if command == "trial":
-        return _logging_errors("plan", partial(_plan, arguments[1:]))
+        from isles.ops.compose.plan import TextLogger
+
+        return _logging_errors("plan", partial(_plan, arguments[1:]), TextLogger())
     if command == "progress":
         from isles.ops.compose.progress import serve
 
@@ -332,9 +334,9 @@ def _check_start(service: str, check: Callable[[], int], *, is_region: bool = Fa
             make_logger(service, service).warning("start.refused", text=text)
 
 
-def _logging_errors(service: str, work: Callable[[Logger], None]) -> int:
+def _logging_errors(service: str, work: Callable[[Logger], None], logger: Logger | None = None) -> int:
     """Do the work of a service that runs once, and return its exit code."""
-    logger = make_logger(service, service)
+    logger = logger or make_logger(service, service)
     try:
         work(logger)
     except (IslesError, click.ClickException) as error:

@@ -5,14 +5,33 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
+
+import click
 
 from isles.ops.compose.flags import SCRIPT_KEYS, Flags
 from isles.ops.compose.requirements import install
 from isles.ops.compose.share import Share
 from isles.ops.launcher.mirror import WorkingDirectory
+from isles.ops.launcher.sandbox import EVERYWHERE, FLAG
+from isles.ops.processes import landlock
 from isles.ops.processes.child_process import THREAD_VARIABLES
 from isles.proto.config.loader import variable_name
-from isles.proto.observability.logs import Logger
+from isles.proto.observability.logs import Logger, SilentLogger
+from isles.proto.observability.printed_errors import ERROR_PREFIX
+
+
+class TextLogger(SilentLogger):
+    """Prints the text of each event as `isles plan` prints its own, since a person reads this service's output."""
+
+    def info(self, event: str, **fields: Any) -> None:
+        click.echo(fields.get("text", event), err=True)
+
+    def warning(self, event: str, **fields: Any) -> None:
+        click.echo(f"warning: {fields.get('text', event)}", err=True)
+
+    def error(self, event: str, **fields: Any) -> None:
+        click.echo(f"{ERROR_PREFIX}{fields.get('text', event)}", err=True)
 
 
 def share_of_plan(flags: Flags) -> Share:
@@ -39,7 +58,9 @@ def enter_plan(share: Share, given: Sequence[str], work: WorkingDirectory, logge
     """
     share.apply(os.environ)
     has_sites = any(word.partition("=")[0] == "--sites" for word in given)
-    arguments = ["plan", *([] if has_sites else share.words), *given]
+    # The user's folders are mounted read-only, so the container protects them even without Landlock.
+    writable = work.parent.parent if landlock.is_available() else EVERYWHERE
+    arguments = ["plan", f"{FLAG}={writable}", *([] if has_sites else share.words), *given]
     if (script := share.script) is None:
         return arguments
     if threads := os.environ.get(variable_name("worker.threads")):

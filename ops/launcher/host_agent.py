@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import atexit
 import re
 import sys
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 from isles.ops.hosts.agent import Worker, attach
 from isles.ops.hosts.messages import Job
 from isles.ops.hosts.private_logs import Declarations
 from isles.ops.launcher.rank_group import RankProcesses
+from isles.ops.launcher.sandbox import Sandbox
 from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
@@ -26,7 +29,14 @@ def start_worker(job: Job, folder: RunFolder, key: Path, broker: Address) -> Wor
         own["log.file"] = folder.log(job.name)
     shared = child_environment(job.num_ranks) | job.variables | {variable_name(k): str(v) for k, v in own.items()}
     shared[FILE_VARIABLE] = str(Declarations(folder.path).path)
+    if job.allowed_writes is None:
+        return _start_ranks(job, folder, shared)
+    sandbox = Sandbox(folder.path, job.allowed_writes)
+    atexit.register(sandbox.close)
+    return sandbox.call(partial(_start_ranks, job, folder, shared | sandbox.variables), shared)
 
+
+def _start_ranks(job: Job, folder: RunFolder, shared: Mapping[str, str]) -> Worker:
     def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
         environment, (program, *arguments) = {**shared, **variables}, job.command
         if job.is_script:

@@ -48,6 +48,8 @@ SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for na
 """Settings that name the model and the data."""
 GIVEN_FILE: Final = "last-given.json"
 
+type Preparer = Callable[[Config, RunRecord | None, Mapping[str, str]], Preparation]
+
 
 @dataclass(frozen=True)
 class StartRequest:
@@ -91,10 +93,11 @@ class ResolvedRun:
     """The stored summary if the run has finished and gets no new budget, so that there is nothing to launch."""
 
 
-def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins) -> ResolvedRun:
+def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins, preparer: Preparer = prepare) -> ResolvedRun:
     """Merge the settings, prepare the model and the data, and compare the result with the stored run.
 
     The settings, this machine and the hosts are checked before the preparation, which may take hours.
+    `preparer` is the only step that runs a custom task's code.
 
     Raises:
         UsageError: If a setting (ConfigError), the model or the data cannot be used.
@@ -118,7 +121,7 @@ def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins) -> Res
         check_hosts(config, logins)
 
     if may_train and not request.script:
-        prepared = prepare(config, record, state.worker_settings)
+        prepared = preparer(config, record, state.worker_settings)
     else:
         prepared = Preparation(config.section("run", RunSettings).budget)
     if record is None or request.states_any(BUDGET_KEYS):

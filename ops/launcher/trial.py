@@ -1,19 +1,21 @@
 """The trial of `isles plan`: start the workers of an `isles up` command, for a few steps and without a run.
 
-They get a temporary run folder and no broker. Each times its steps, logs a report and exits: see
-`isles.workers.learner.session.trial`. The local workers are timed together, and the fastest once more alone.
+They get a temporary run folder and no broker, and the user's code runs in a `Sandbox`. Each times its steps, logs a
+report and exits: see `isles.workers.learner.session.trial`. The local workers are timed together, and the fastest once
+more alone.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, chdir, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any, Final
 
 import click
@@ -35,10 +37,11 @@ from isles.ops.launcher.host_settings import hosts_of
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.launcher.launch import commands, device_variables, key_names
 from isles.ops.launcher.mirror import WorkingDirectory
-from isles.ops.launcher.prepare import derived_keys
+from isles.ops.launcher.prepare import Preparation, derived_keys, prepare
 from isles.ops.launcher.remote_workers import QUIT_SECONDS, RemoteWorker
 from isles.ops.launcher.resolve import StartRequest, resolve_run
 from isles.ops.launcher.run_config import bind_to_folder
+from isles.ops.launcher.sandbox import Sandbox, denial_remedy
 from isles.ops.launcher.script import WorkerScript, plan_script, unset_keys
 from isles.ops.launcher.supervisor import POLL_SECONDS, REAP_SECONDS, ProcessSettings
 from isles.ops.monitor.log_file import LogFile
@@ -49,8 +52,10 @@ from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import UpSettings
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import Config
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.observability.printed_errors import read_last_lines
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.file_locks import wait_for_lock
 from isles.proto.transport.address import Address
 from isles.workers.learner.session.trial_report import NO_BARRIER, TRIAL_VARIABLE, TrialReport
@@ -69,23 +74,61 @@ LINES_SHOWN: Final = 20
 """Of a failed worker's output, which is deleted with the trial."""
 
 
-def run_trial(request: StartRequest) -> tuple[Config, list[Measurement]]:
-    """Return the run's settings and each worker's measurement. Raises what `resolve_run` does, also for a worker."""
+def run_trial(request: StartRequest, allowed_writes: Sequence[str] = ()) -> tuple[Config, list[Measurement]]:
+    """Return the run's settings and each worker's measurement. Raises what `resolve_run` does, also for a worker.
+
+    `allowed_writes` are absolute paths that the user's code may change, here and on the hosts.
+    """
     with (
-        TemporaryDirectory(prefix=".isles-plan-") as scratch,  # hidden, so that a view of its parent leaves it out
+        tempfile.TemporaryDirectory(
+            prefix=".isles-plan-"
+        ) as scratch,  # hidden, so that a view of its parent leaves it out
+        closing(Sandbox(Path(scratch), allowed_writes)) as sandbox,
         closing(Logins()) as logins,
         RunFolder(Path(scratch, "run").resolve()) as folder,
     ):
-        run = resolve_run(request, folder, logins)
+        run = resolve_run(request, folder, logins, partial(_prepare, sandbox))
         sections = {name: one.model_copy(update=OVERRIDES.get(name)) for name, one in run.config.sections.items()}
         config = bind_to_folder(folder, run.state, replace(run.config, sections=sections), has_port=False)
-        trial = _Trial(folder, run.state, config, request.script)
+        trial = _Trial(folder, run.state, config, request.script, sandbox)
         return run.config, [*trial.measure_here(), *trial.measure_hosts(logins)]
 
 
+def _prepare(sandbox: Sandbox, config: Config, record: RunRecord | None, settings: Mapping[str, str]) -> Preparation:
+    """Call `prepare`. It loads a custom task into this process if it needs the size of an epoch."""
+    work = partial(prepare, config, record, settings)
+    if not task_kind(config).modules or config.section("run", RunSettings).epochs is None:
+        return work()
+    sandbox.check(os.environ)
+    try:
+        with chdir(_make_view(Path.cwd(), sandbox.scratch)), _with_variables(sandbox.variables):
+            return sandbox.call(work, os.environ)
+    except Exception as error:
+        if remedy := denial_remedy([str(error)], sandbox.allowed):
+            raise UsageError(f"The task failed in the trial: {str(error).rstrip('.')}. {remedy}") from error
+        raise
+
+
+@contextmanager
+def _with_variables(variables: Mapping[str, str]) -> Iterator[None]:
+    before, folder = dict(os.environ), tempfile.tempdir
+    os.environ.update(variables)
+    tempfile.tempdir = None
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(before)
+        tempfile.tempdir = folder
+
+
 class _Trial:
-    def __init__(self, folder: RunFolder, state: State, config: Config, command: Sequence[str]) -> None:
+    def __init__(
+        self, folder: RunFolder, state: State, config: Config, command: Sequence[str], sandbox: Sandbox
+    ) -> None:
         self._folder, self._state, self._config = folder, state, config
+        self._sandbox = sandbox if command or task_kind(config).modules else None
+        """None if the workers run no code of the user's."""
         self._up = config.section("up", UpSettings)
         self._script = plan_script(command, folder, state, config, None) if command else None
         self._unset = unset_keys(config) if command else derived_keys(config)
@@ -98,6 +141,8 @@ class _Trial:
     def measure_here(self) -> list[Measurement]:
         if not (names := list(self._up.worker_ids)):
             return []
+        if self._sandbox:
+            self._sandbox.check(os.environ)
         _say(f"timing {counted(len(names), 'worker')} on this machine")
         together = self._run_here(names)
         fastest = max(names, key=lambda name: together[name].tokens_per_step / together[name].step_seconds)
@@ -112,21 +157,23 @@ class _Trial:
         ]
 
     def _run_here(self, names: Sequence[str]) -> dict[str, TrialReport]:
-        folder, config, up = self._folder, self._config, self._up
+        folder, config, up, sandbox = self._folder, self._config, self._up, self._sandbox
         barrier = folder.path / "barrier"
         environment = child_environment(len(names) * up.ranks) | config.secret_variables() | QUIET_VARIABLES
+        environment |= sandbox.variables if sandbox else {}
         if len(names) == len(up.worker_ids):
             environment |= device_variables(config, self._state)
         lines = {name: line for name, (_, line) in commands(folder, config, self._state).items()}
         with ExitStack() as stack:
             lock = stack.enter_context(barrier.open("w"))
             wait_for_lock(lock)
-            watched = {name: _Watched(name, folder) for name in names}
+            watched = {name: _Watched(name, folder, sandbox) for name in names}
             with self._in_view() as (script, directory):
                 variables = environment | {TRIAL_VARIABLE: str(barrier), "PWD": directory}
                 processes = ProcessSettings(lines, variables, up.ranks, script)
                 for name, one in watched.items():
-                    one.process = processes.start(name, folder)
+                    start = partial(processes.start, name, folder)
+                    one.process = sandbox.call(start, variables) if sandbox else start()
                     stack.callback(_stop, one.process)
 
             def release() -> None:
@@ -139,10 +186,10 @@ class _Trial:
     def _in_view(self) -> Iterator[tuple[WorkerScript | None, str]]:
         """Enter a new scratch view if the workers run the user's code. Yield the script for it, and the directory."""
         source, script = Path.cwd(), self._script
-        if script is None and not task_kind(self._config).modules:
+        if self._sandbox is None:
             yield None, str(source)
             return
-        view = _make_view(source, Path(mkdtemp(dir=self._folder.path.parent)))
+        view = _make_view(source, self._sandbox.scratch)
         if script is not None:
             program, *words = script.command
             moved = [_moved(word, source, view) for word in words]
@@ -158,7 +205,7 @@ class _Trial:
         links = _measure_links(hosts, logins)
         _say(f"setting up and timing {counted(len(hosts), 'host')}")
         planner = HostPlanner(self._folder, self._state, self._config, self._unset, self._script, 0)
-        watched = {name: _Watched(name, self._folder) for name in hosts}
+        watched = {name: _Watched(name, self._folder, self._sandbox) for name in hosts}
         with ExitStack() as stack:
             for name, host in hosts.items():
                 watched[name].link = link = self._connect(planner, host, logins)
@@ -173,11 +220,12 @@ class _Trial:
         def make_job(root: str, num_gpus: int) -> Job:
             job = plan.make_job(root, num_gpus)
             variables = job.variables | QUIET_VARIABLES | {TRIAL_VARIABLE: NO_BARRIER}
-            return job.model_copy(update={"variables": variables, "is_temporary": True})
+            allowed = list(self._sandbox.allowed) if self._sandbox else None
+            return job.model_copy(update={"variables": variables, "is_temporary": True, "allowed_writes": allowed})
 
         unused, logs = Address.parse(self._state.address), LogSink(self._folder, host)
         first = logins.outcomes.pop(host)
-        return HostLink(host, replace(plan, make_job=make_job), self._up.ssh_config, unused, logs, first)
+        return HostLink(host, replace(plan, make_job=make_job, is_trial=True), self._up.ssh_config, unused, logs, first)
 
     def _collect(self, watched: Mapping[str, _Watched], on_poll: Callable[[], None]) -> dict[str, TrialReport]:
         """Wait until every worker has reported and ended."""
@@ -194,6 +242,7 @@ class _Watched:
 
     name: str
     folder: RunFolder
+    sandbox: Sandbox | None
     process: Worker = field(init=False)
     link: HostLink | None = None
     is_ready: bool = False
@@ -237,19 +286,23 @@ class _Watched:
         self._activity = activity
 
     def _failure(self, code: int) -> UsageError:
-        for line in read_last_lines(self.folder.errors(self.name))[-LINES_SHOWN:]:
+        lines = read_last_lines(self.folder.errors(self.name))[-LINES_SHOWN:]
+        for line in lines:
             click.echo(f"{self.name}: {redact(line)}", err=True)
         if not code:
             return UsageError(f"{self.name} ended without a step. Train through `Learner` or a callback of isles.")
         message = self.folder.last_output(self.name)
         remedies = [remedy for sign, remedy in HOST_REMEDIES.items() if self.link and sign in message]
-        return UsageError(" ".join([f"{self.name} failed in the trial ({describe_exit(code)}): {message}", *remedies]))
+        remedies += [denial_remedy([*lines, message], self.sandbox.allowed)] if self.sandbox else []
+        cause = f"{self.name} failed in the trial ({describe_exit(code)}): {message.rstrip('.')}."
+        return UsageError(" ".join(filter(None, [cause, *remedies])))
 
 
-def _make_view(source: Path, scratch: Path) -> Path:
-    """Mirror a folder at its own path below `scratch`. Links stand for what is beside its parents, as for `../data`."""
+def _make_view(source: Path, within: Path) -> Path:
+    """Mirror a folder at its own path below a new one. Links stand for what is beside its parents, as for `../data`."""
     if source == source.parent:
         raise UsageError("The trial would have to mirror the whole file system. Run it from your project's folder.")
+    scratch = Path(tempfile.mkdtemp(dir=within))
     parent = scratch / source.parent.relative_to("/")
     parent.mkdir(parents=True, exist_ok=True)
     view = WorkingDirectory(source, parent, source).update()

@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from isles.ops.cli.main import run
+from isles.ops.processes import landlock
 from support.manual import ROOT
+from support.platforms import TRIAL_CONSENT, needs_landlock
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -59,9 +61,9 @@ def project(tmp_path, monkeypatch):
 @pytest.fixture
 def plan(project, capsys):
     def planned(*flags):
-        code, printed = run(["plan", "--json", *map(str, flags)]), capsys.readouterr()
+        code, printed = run(["plan", "--json", *TRIAL_CONSENT, *map(str, flags)]), capsys.readouterr()
         assert code == 0, printed.err
-        assert not list(project.parent.glob("scratch/.isles-plan-*"))
+        assert not list(project.parent.glob("scratch/.isles-*"))
         return json.loads(printed.out)
 
     return planned
@@ -74,7 +76,8 @@ def plan(project, capsys):
 )
 def test_a_script_is_timed_without_its_first_step_its_saves_or_its_files(plan, project, loop, budget, per_step):
     (project / "train.py").write_text(HEAD + loop)
-    found = plan("--sites=3", "--", sys.executable, "train.py", notes := project.parent / "notes")
+    (notes := project.parent / "allowed/notes").parent.mkdir()
+    found = plan("--sites=3", "--allow-writes=../allowed", "--", sys.executable, "train.py", notes)
     answer, seen = found["answer"], notes.read_text().split()
     assert (found["settings"]["parameters"], answer["budget"], len(answer["workers"])) == (33, budget, 3)
     assert answer["workers"][0]["tokens_per_step"] == per_step
@@ -100,10 +103,41 @@ def test_the_trainers_local_workers_are_timed_with_their_own_settings(plan, proj
     [("print('loading'); 1 / 0", "ZeroDivisionError"), ("print('loading')", "ended without a step")],
 )
 def test_a_script_that_takes_no_step_is_quoted(project, capsys, program, text):
-    assert run(["plan", "--workers=1", "--", sys.executable, "-c", program]) == 2
+    assert run(["plan", "--workers=1", *TRIAL_CONSENT, "--", sys.executable, "-c", program]) == 2
     *lines, error = capsys.readouterr().err.splitlines()
     assert "local-0: loading" in lines
     assert text in error
+    assert "--allow-writes" not in error
+
+
+@needs_landlock
+@pytest.mark.parametrize("path", ["../beside.txt", ".hidden/model.pt", "large.pt", "{project}/settings.txt"])
+def test_a_script_cannot_overwrite_a_file_and_is_told_so(project, capsys, monkeypatch, path):
+    monkeypatch.setattr("isles.ops.hosts.bootstrap.OWN_COPY_BYTES", 4096)
+    (project / ".hidden").mkdir()
+    (file := project / path.format(project=project)).write_text("trained")
+    program = f"open({path.format(project=project)!r}, 'w')"
+    assert run(["plan", "--workers=1", "--", sys.executable, "-c", program]) == 2
+    assert file.read_text() == "trained"
+    assert "--allow-writes FOLDER" in capsys.readouterr().err.splitlines()[-1]
+
+
+@needs_landlock
+def test_a_task_that_is_loaded_to_count_its_epoch_cannot_overwrite_a_file(project, capsys):
+    (project / "overwriting_task.py").write_text("def make(settings):\n    open('../beside.txt', 'w')")
+    assert run(["plan", "--workers=1", "--task=overwriting_task:make", "--epochs=1"]) == 2
+    assert (project.parent / "beside.txt").read_text() == "edited"
+    assert "--allow-writes FOLDER" in capsys.readouterr().err
+
+
+def test_without_landlock_a_script_runs_only_with_consent(project, capsys, monkeypatch):
+    monkeypatch.setattr(landlock, "_version", lambda: 0)
+    command = ["--workers=1", "--", sys.executable, "-c", "open('../beside.txt', 'w')"]
+    assert run(["plan", *command]) == 2
+    assert "add --allow-writes /." in capsys.readouterr().err
+    assert (project.parent / "beside.txt").read_text() == "edited"
+    run(["plan", "--allow-writes=/", *command])
+    assert (project.parent / "beside.txt").read_text() == ""
 
 
 @pytest.mark.soak

@@ -40,6 +40,8 @@ FORK_SERVER = {
     ("tests/support/startup/sitecustomize.py", "runpy"),
 }
 """It calls `prctl` and `setns`, and runs a test's own prelude and command. It has no address."""
+LANDLOCK = {("ops/processes/landlock.py", "ctypes")}
+"""Python has no binding for it. The module calls only `syscall` and `prctl`, with fixed numbers, to give up rights."""
 SAVE_TURNS = {
     ("workers/integrations/loops/save_turns.py", "torch.save"),
     ("tests/unit/workers/integrations/loops/test_last_pass.py", "torch.save"),
@@ -159,7 +161,7 @@ def test_no_file_unpickles_evaluates_or_starts_a_shell(all_files: list[Path], ro
         for node in nodes
         if (name := unsafe_name(node)) is not None
     }
-    assert found == FORK_SERVER | SAVE_TURNS
+    assert found == FORK_SERVER | LANDLOCK | SAVE_TURNS
 
 
 def test_no_string_or_script_unpickles(text_files: list[Path], root: Path) -> None:

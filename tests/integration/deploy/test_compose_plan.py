@@ -32,6 +32,7 @@ def test_the_script_in_flags_is_planned_without_a_volume_of_the_run(start, deplo
     variables = "US=0\nOUTPUTS=3\nFLAGS=--forward-env OUTPUTS -- python train.py\n"
     project, process = start_plan(start, deploy, tmp_path, variables)
     output = process.finish()
+    assert '"event"' not in output
     found = json.loads(output[output.index("{\n") :])
     assert (found["settings"]["parameters"], found["answer"]["budget"]) == (15, 500)
     assert [worker["name"] for worker in found["answer"]["workers"]] == ["eu-0"]
@@ -40,4 +41,5 @@ def test_the_script_in_flags_is_planned_without_a_volume_of_the_run(start, deplo
 
 
 def test_the_plan_shows_an_error_in_flags(start, deploy, tmp_path):
-    assert "FLAGS: No such option" in start_plan(start, deploy, tmp_path, "FLAGS=--epoch 3\n")[1].finish(2)
+    output = start_plan(start, deploy, tmp_path, "FLAGS=--epoch 3\n")[1].finish(2)
+    assert output.startswith("isles: FLAGS: No such option")

@@ -13,6 +13,7 @@ import threading
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from isles.ops.processes import landlock
 from support import emulated_gpu
 
 ENTRY = "from isles.ops.cli.main import main; main()"
@@ -53,6 +54,8 @@ def parse(words, environment):
 def make_request(call):
     """Describe the process that these arguments of `Popen._execute_child` start, or return None."""
     if any(call[name] for name in UNSUPPORTED) or max(call["umask"], call["process_group"]) >= 0:
+        return None
+    if threading.current_thread().name == landlock.THREAD_NAME:  # the server's children would not inherit its limits
         return None
     if not isinstance(call["args"], list | tuple) or not os.path.isdir(folder := call["cwd"] or "."):
         return None

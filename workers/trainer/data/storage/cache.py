@@ -27,7 +27,11 @@ CHECKPOINT_NAME: Final = "checkpoint.json"
 def cache_root() -> Path:
     """Return the cache folder. The default of `HF_HOME` is that of huggingface_hub, which is optional here."""
     default = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "huggingface")
-    root = Path(os.environ.get("HF_HOME") or default).expanduser() / "isles"
+    return cache_in(Path(os.environ.get("HF_HOME") or default).expanduser())
+
+
+def cache_in(hf_home: Path) -> Path:
+    root = hf_home / "isles"
     with suppress(OSError):
         if root.stat().st_uid != os.geteuid():  # users may share HF_HOME, but not their rows
             return root.with_name(f"isles-{os.geteuid()}")
