@@ -132,8 +132,9 @@ def validation_losses(log):
 
 @pytest.mark.long
 def test_a_sharded_job_learns_and_saves_the_global_model(jobs):
-    # With seeds 1 and 2, a value of a norm ends on its anchor by chance, so that norm reports no decay.
-    summary = jobs.run.finish(jobs.up("us=1", "--training.steps=20", "--validator.steps=1", "--debug.seed=3"))
+    # At a rate near 0, a value of a norm often ends on its anchor by chance, so that norm reports no decay.
+    flags = ("--training.steps=20", "--validator.steps=1", "--lr_scheduler.min_lr_factor=1")
+    summary = jobs.run.finish(jobs.up("us=1", *flags))
     assert summary["tokens_merged"] == 20 * 16 * 32
     first, *_, last = validation_losses(jobs.log("us-0"))
     assert last < first - 0.2

@@ -23,7 +23,7 @@ NUM_VALUES = 701 * 300 + 300 + 300 * 699
 FORMS = {"replicas": [Replicate()] * 3, "rows": [Shard(0)] * 3, "columns": [Shard(0), Replicate(), Shard(1)]}
 
 
-def train(folder, form, rule, *, has_factors=False, codec="step1.5"):
+def train(folder, form, rule, has_factors=False, up="step1.5", down="step1.5", shift=0):
     """Return the weights, and the bytes per value that this rank sent in two cycles after the first."""
     if form == "plain" and dist.get_rank():
         return None
@@ -46,7 +46,7 @@ def train(folder, form, rule, *, has_factors=False, codec="step1.5"):
         stack.enter_context(mock.patch.object(windows, "WINDOW_BLOCKS", 50))
         if not has_factors:  # each rank finds those of its own rows, so they would differ from one process's
             stack.enter_context(mock.patch.object(directions, "FINE_STEP", 2.0))
-        arguments = stack.enter_context(run(folder, codec_up=codec, codec_down="step1.5", apply_rule=rule))
+        arguments = stack.enter_context(run(folder, codec_up=up, codec_down=down, apply_rule=rule))
         learner = stack.enter_context(Learner(model, optimizer, **arguments))
         for step in range(13):
             if step == 5:
@@ -54,7 +54,7 @@ def train(folder, form, rule, *, has_factors=False, codec="step1.5"):
                 counting.enter_context(mock.patch.object(Channel, "send", count))
                 counting.enter_context(mock.patch.object(dist, "broadcast", side_effect=AssertionError))
             for parameter, gradient in zip(model, tensors(), strict=True):
-                parameter.grad = gradient
+                parameter.grad = gradient + shift * (step > 3)  # a fragment's first delta has no factors
             optimizer.step()
             learner.step(tokens=1)
         counting.close()
@@ -77,3 +77,16 @@ def test_ranks_send_levels_and_train_as_one_process_does(ranks, tmp_path, form, 
         torch.tensor(values) - torch.tensor(expected)
     ).abs() > 1e-4  # loose values are rounded twice, which moves a few levels
     assert is_other.float().mean() < (0.1 if form == "columns" else 0.01)
+
+
+@pytest.mark.parametrize(("form", "rule"), [("replicas", "blend"), ("rows", "rebase")])
+def test_ranks_send_and_subtract_the_factors_of_their_rows(ranks, tmp_path, form, rule):
+    def values(name, form, has_factors=False, up="step1.5"):
+        shift = 3  # one direction then holds nearly all of a delta
+        results = ranks().run(train, tmp_path / name, form, rule, has_factors, up, "fp32", shift)
+        assert results[1] is None or results[0][0] == results[1][0]
+        return torch.tensor(results[0][0])
+
+    exact = values("exact", "plain", up="fp32")
+    error, plain_error = ((values(str(one), form, has_factors=one) - exact).norm() for one in (True, False))
+    assert error < 0.7 * plain_error
