@@ -58,11 +58,11 @@ from isles.proto.rules.round_plan import (
     follows_fastest,
     plan_rounds,
 )
-from isles.proto.rules.sizing import choose_num_fragments
+from isles.proto.rules.sizing import split_model
 from isles.proto.rules.stragglers import Delay
 from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, STEP_SCALING
 from isles.proto.run.ids import ContributionId
-from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.manifest import TensorSpec
 from isles.proto.run.record import Budget, Features, SyncSettings
 from isles.workers.learner.checks.batch_watch import BatchWatch
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
@@ -76,6 +76,8 @@ from isles.workers.learner.sync.fragment_state import first_clock
 from isles.workers.learner.sync.joint_submission import JointSubmission
 from isles.workers.learner.sync.round_wait import RoundWait
 from isles.workers.learner.sync.still_rows import confirm_decay
+from isles.workers.learner.tensors.slots import rows_of
+from isles.workers.learner.tensors.windows import whole_window
 from isles.workers.trainer.tasks.base import Task
 
 Vector = npt.NDArray[np.float32]
@@ -289,9 +291,10 @@ class Simulator:
             for name, p in model.named_parameters()
             if p.requires_grad
         ]
-        num_fragments = min(choose_num_fragments([spec.num_values for spec in specs], sync), len(specs))
-        self.sync = sync = sync.model_copy(update={"num_fragments": num_fragments})
-        self.manifest = Manifest.build(specs, {}, sync.num_fragments)
+        if sync.has_explicit_fragments:
+            sync = sync.model_copy(update={"num_fragments": min(sync.num_fragments, len(specs))})
+        self.manifest = split_model(specs, {}, sync)
+        self.sync = sync = sync.model_copy(update={"num_fragments": self.manifest.num_parameter_fragments})
         self.fragments = range(sync.num_fragments)
         self.fleet = (fleet_class or Fleet)(task, self.manifest, seed=seed, num_members=num_learners)
         self.batch_watches = [BatchWatch(member) for member in self.fleet.models]
@@ -370,8 +373,8 @@ class Simulator:
         )
 
     def make_directions(self, fragment: int, theta: Vector) -> Directions:
-        places = self.manifest.slices(fragment)
-        return Directions.of_fragment(places, [torch.from_numpy(theta[one.start : one.stop]) for one in places])
+        window, values = whole_window(self.manifest.slices(fragment)), torch.from_numpy(theta)
+        return Directions(window, lambda piece: piece.in_fragment(values), values.device)
 
     # ------------------------------------------------------------------------------------------------------- the clock
 
@@ -454,7 +457,7 @@ class Simulator:
         for fragment, state in enumerate(self.states):
             for one in self.manifest.slices(fragment):
                 values = torch.from_numpy(state.parameters[one.start : one.stop])
-                parameters[one.name].detach().copy_(values.view(one.shape))
+                rows_of(one, parameters[one.tensor_name]).detach().copy_(values.view(one.shape))
         return self.task.validation_loss(model)
 
     # ------------------------------------------------------------------------------------------------------- a learner

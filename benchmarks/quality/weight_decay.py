@@ -50,7 +50,7 @@ class CopyingSimulator(Simulator):
 
     def apply(self, learner: Learner, fragment: int) -> None:
         model, copies = self.fleet.models[learner.member], self._copies[learner.member]
-        with copies.following([model.get_parameter(one.name) for one in self.manifest.slices(fragment)]):
+        with copies.following([model.get_parameter(one.tensor_name) for one in self.manifest.slices(fragment)]):
             super().apply(learner, fragment)
         self.has_copies = any(copies.is_copy_by_key.values())
 

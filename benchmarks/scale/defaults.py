@@ -43,8 +43,7 @@ from isles.ops.planning.capacity.forecast import forecast
 from isles.ops.planning.capacity.measure import measure_rates
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.processes.child_process import ChildProcess, child_environment, isles_command
-from isles.proto.rules.sizing import STATE_PARTS, ModelSize, choose_num_fragments
-from isles.proto.run.manifest import Manifest
+from isles.proto.rules.sizing import STATE_PARTS, ModelSize, split_model
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.cores import available_cores
 from isles.proto.transport.address import Address
@@ -220,8 +219,8 @@ def _unix(line: dict[str, Any]) -> float:
 def make_plan(shrink: int, step_seconds: float) -> PlanSettings:
     """Plan for this machine. Its learners train on the CPU, so their coding counts as overhead."""
     tensors, sync = describe(build_model(shrink, "meta"), allow_meta=True), SyncSettings()
-    count = choose_num_fragments([spec.num_values for spec in tensors.specs], sync)
-    size = ModelSize.of(Manifest.build(tensors.specs, tensors.aliases, count))
+    manifest = split_model(tensors.specs, tensors.aliases, sync)
+    size, count = ModelSize.of(manifest), manifest.num_parameter_fragments
     rates = measure_rates(size.num_values // count, sync)
     return PlanSettings(
         parameters=size.num_values,

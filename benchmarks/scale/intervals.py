@@ -15,7 +15,6 @@ import heapq
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import count
-from math import prod
 from typing import Final, NamedTuple
 
 from isles.ops.planning.capacity.forecast import forecast, planned_round
@@ -24,9 +23,9 @@ from isles.ops.planning.capacity.settings import PlanSettings, Rates
 from isles.outer.rounds.automatic import CodecRule, IntervalRule
 from isles.outer.rounds.load import CORES_PER_MERGE, OuterLoad, unhindered_merges
 from isles.proto.rules.automatic import CODECS, INTERVAL_MIN
-from isles.proto.rules.sizing import bits_of, choose_num_fragments
+from isles.proto.rules.sizing import bits_of, split_model
 from isles.proto.rules.transfers import transfer_round_trips
-from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.manifest import TensorSpec
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.costs import CostMeter, Measure
 
@@ -53,8 +52,7 @@ class Model(NamedTuple):
         layer = [*2 * [self.queries, self.keys], *3 * [self.inner]]
         shapes = [(rows, self.width) for rows in (self.vocabulary, *self.num_layers * layer, self.vocabulary)]
         specs = [TensorSpec(f"matrix{number}", shape, "float32", "parameter") for number, shape in enumerate(shapes)]
-        num_fragments = choose_num_fragments([prod(shape) for shape in shapes], SyncSettings())
-        return [fragment.num_values for fragment in Manifest.build(specs, {}, num_fragments).fragments]
+        return [fragment.num_values for fragment in split_model(specs, {}, SyncSettings()).fragments]
 
 
 MODELS: Final = {

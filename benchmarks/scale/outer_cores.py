@@ -50,7 +50,7 @@ OFFSETS_MAX: Final = 1 << 16
 
 
 def gpt_manifest(width: int, depth: int, vocabulary: int) -> Manifest:
-    """Split a GPT as a default run does. The table is fragment 0."""
+    """Split a GPT without stripes, so that fragment 0, the table, is one large merge."""
     shapes: dict[str, tuple[int, ...]] = {"tokens": (vocabulary, width), "positions": (CONTEXT, width)}
     for block in range(depth):
         multiples = {"qkv": (3, 1), "out": (1, 1), "up": (4, 1), "down": (1, 4)}

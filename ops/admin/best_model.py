@@ -59,7 +59,7 @@ class KeptModel(ABC):
         from safetensors import SafetensorError, safe_open
 
         from isles.workers.learner.comm.global_parameters import FragmentValues, StreamedParameters
-        from isles.workers.learner.tensors.slots import values_of
+        from isles.workers.learner.tensors.slots import rows_of, values_of
 
         try:
             record = self._read_record()
@@ -74,7 +74,8 @@ class KeptModel(ABC):
             versions = dict(enumerate(saved["versions"]))
 
             def fetch(fragment: int) -> FragmentValues:
-                pieces = [values_of(tensors.get_tensor(piece.name), piece) for piece in manifest.slices(fragment)]
+                places = manifest.slices(fragment)
+                pieces = [values_of(rows_of(place, tensors.get_tensor(place.tensor_name)), place) for place in places]
                 return FragmentValues(versions[fragment], round(saved["tokens"]), torch.cat(pieces))
 
             yield StreamedParameters(record, fetch), lambda: self._reports(record, versions)

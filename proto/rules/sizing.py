@@ -1,4 +1,4 @@
-"""Choose a model's fragment count, and estimate the memory and disk that its run needs. Pure.
+"""Split a model into fragments, and estimate the memory and disk that its run needs. Pure.
 
 The start-up checks, the broker's limits and `isles plan` share these formulas. A size is a number of values.
 """
@@ -6,7 +6,7 @@ The start-up checks, the broker's limits and `isles plan` share these formulas. 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
@@ -14,7 +14,7 @@ from typing import Final
 from isles.proto.rules.automatic import CODECS
 from isles.proto.run.codec_names import step_hundredths
 from isles.proto.run.features import AUTO_CODEC, AUTO_OUTER_STEP
-from isles.proto.run.manifest import Manifest
+from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.quantities import bytes_text as bytes_text  # noqa: PLC0414
 
@@ -29,6 +29,10 @@ STREAMED_FRAGMENTS: Final = 16
 FRAGMENT_VALUES_MIN: Final = 24_576
 """No fragment is added for fewer values. Its messages would take over a fifth of its bytes, and a lone bias has too
 noisy a norm to screen.
+"""
+STRIPE_ASPECT_MIN: Final = 8
+"""Fewest rows per column in a stripe below the target size. Each stripe is whitened alone and has its own factors.
+This also keeps a transformer's hidden matrices whole.
 """
 
 VALUE_BYTES: Final = 4
@@ -92,8 +96,33 @@ def concurrent_merges(num_cores: int) -> int:
     return max(MERGES_MIN, min(num_cores, MERGES_MAX))
 
 
+def split_model(specs: Collection[TensorSpec], aliases: Mapping[str, str], sync: SyncSettings) -> Manifest:
+    """Return the manifest of a new run. With a preset or an explicit count, all tensors stay whole.
+
+    Raises ManifestError if an explicit count is impossible.
+    """
+    trained = [spec for spec in specs if spec.is_synchronised]
+    total = sum(spec.num_values for spec in trained)
+    keeps_whole = sync.has_explicit_fragments or "preset" in sync.model_fields_set
+    counts = {spec.name: 1 if keeps_whole else _num_stripes(spec, total) for spec in trained}
+    sizes = [spec.num_values // counts[spec.name] for spec in trained for _ in range(counts[spec.name])]
+    return Manifest.build(specs, aliases, max([choose_num_fragments(sizes, sync), *counts.values()]), counts)
+
+
+def _num_stripes(spec: TensorSpec, total: int) -> int:
+    """Return how many fair fragments a tensor fills, in a model of `total` values. Below two, it stays whole."""
+    num_rows = math.prod(spec.shape[:1])
+    tall = STRIPE_ASPECT_MIN * (spec.num_values // num_rows) ** 2
+    fair = min(max(total // STREAMED_FRAGMENTS, FRAGMENT_VALUES_MIN, tall), _target_values(total))
+    return max(1, min(spec.num_values // fair, num_rows))
+
+
+def _target_values(total: int) -> int:
+    return max(FRAGMENT_VALUES, math.ceil(total / FRAGMENTS_TARGET))
+
+
 def choose_num_fragments(tensor_sizes: Sequence[int], sync: SyncSettings) -> int:
-    """Return the fragment count of a new run whose trainable tensors have these sizes.
+    """Return the fragment count of a new run whose trainable tensors and stripes have these sizes.
 
     An explicit count wins. Otherwise a tensor of at least the target size gets its own fragment, and the others fill
     fragments of about that size. The result is at least the preset's count or STREAMED_FRAGMENTS, if the tensors
@@ -106,7 +135,7 @@ def choose_num_fragments(tensor_sizes: Sequence[int], sync: SyncSettings) -> int
         num_filled = sum(min(size, FRAGMENT_VALUES_MIN) for size in tensor_sizes) // FRAGMENT_VALUES_MIN
         count = max(count, min(STREAMED_FRAGMENTS, num_filled))
     if total > UNSPLIT_FRAGMENTS * FRAGMENT_VALUES:
-        target = max(FRAGMENT_VALUES, math.ceil(total / FRAGMENTS_TARGET))
+        target = _target_values(total)
         count = max(count, math.ceil(sum(min(size, target) for size in tensor_sizes) / target))
     return max(1, min(count, len(tensor_sizes)))
 

@@ -5,6 +5,10 @@ offsets do not depend on registration order or on frozen parameters.
 
 A fragment is sent as one flat vector of its tensors, concatenated in manifest order. The parameters form P fragments.
 Merged buffers form one additional, last fragment.
+
+A parameter that is listed in n fragments is striped: the i-th of them holds its rows i, i + n, i + 2n and so on. To the
+codec and the outer, a stripe is a tensor of its own. Adjacent rows would not do: a range of a table may be used by one
+worker only, whose deltas would then be clipped or rejected as outliers.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ import heapq
 import json
 import math
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
@@ -100,6 +104,8 @@ ROLE_DTYPES: Final[Mapping[Role, Collection[str]]] = {
     "buffer_skip": DTYPES,
     "frozen": DTYPES,
 }
+
+NO_STRIPES: Final[Mapping[str, int]] = MappingProxyType({})
 
 _DIGEST_PATTERN: Final = re.compile(rf"[0-9a-f]{{{VALUES_DIGEST_CHARACTERS}}}")
 _ROLES: Final = frozenset(get_args(Role))
@@ -191,15 +197,38 @@ class Fragment:
     """Whether the fragment holds merged buffers instead of parameters."""
 
 
+class Stripe(NamedTuple):
+    """The rows `first`, `first + step` and so on of a tensor."""
+
+    tensor: TensorSpec
+    first: int
+    step: int
+
+    @property
+    def rows(self) -> slice:
+        return slice(self.first, None, self.step)
+
+    def num_rows_before(self, row: int) -> int:
+        """Return how many of its rows lie before this row of the tensor."""
+        return len(range(self.first, row, self.step))
+
+
 @dataclass(frozen=True, slots=True)
 class TensorSlice:
-    """Position of a tensor in its fragment's flat vector: `start:stop`, viewed as `shape`."""
+    """Position of a tensor, or of a stripe, in its fragment's flat vector: `start:stop`, viewed as `shape`."""
 
     name: str
+    """That of the tensor. A stripe's also has its rows, as in `table[1::8]`."""
     start: int
     stop: int
     shape: tuple[int, ...]
     role: Role = "parameter"
+    stripe: Stripe | None = None
+
+    @property
+    def tensor_name(self) -> str:
+        """The name under which the model has these values."""
+        return self.name if self.stripe is None else self.stripe.tensor.name
 
     @property
     def is_buffers(self) -> bool:
@@ -219,7 +248,7 @@ class Manifest:
 
     Args:
         tensors: All tensors, sorted by name. Tied tensors appear once.
-        fragments: All fragments in ID order. Each parameter is in exactly one, and merged buffers in the last.
+        fragments: All fragments in ID order. Each parameter is in one or more, and merged buffers in the last.
         aliases: Maps each additional name of a tied tensor to its name in `tensors`.
 
     Raises:
@@ -239,29 +268,40 @@ class Manifest:
             raise ManifestError(f"the manifest takes more than {MANIFEST_CHARACTERS_MAX} characters; shorten its names")
 
     @classmethod
-    def build(cls, specs: Iterable[TensorSpec], aliases: Mapping[str, str], num_fragments: int) -> Self:
+    def build(
+        cls,
+        specs: Iterable[TensorSpec],
+        aliases: Mapping[str, str],
+        num_fragments: int,
+        num_stripes: Mapping[str, int] = NO_STRIPES,
+    ) -> Self:
         """Split the parameters deterministically into `num_fragments` fragments of similar size.
 
         Merged buffers form one additional fragment. The largest remaining tensor goes to the smallest fragment
         (Graham's longest-processing-time rule), so a tensor of at least the average fragment size, often an embedding,
-        gets a fragment to itself. Raises ManifestError if the model cannot be split.
+        gets a fragment to itself. A tensor that is named in `num_stripes` goes to that many of the smallest fragments.
+        Raises ManifestError if the model cannot be split.
         """
         tensors = tuple(sorted(specs, key=lambda spec: spec.name))
         synchronised = [spec for spec in tensors if spec.is_synchronised]
         if not synchronised:
             raise ManifestError("the model has no trainable parameters; unfreeze at least one non-empty parameter")
-        if not 1 <= num_fragments <= min(len(synchronised), FRAGMENTS_MAX):
+        counts = {spec.name: num_stripes.get(spec.name, 1) for spec in synchronised}
+        least, most = max(counts.values()), min(sum(counts.values()), FRAGMENTS_MAX)
+        if not least <= num_fragments <= most:
             raise ManifestError(
                 f"{len(synchronised)} trainable tensors cannot be split into {num_fragments} fragments; set the number "
-                f"of fragments to 1..{min(len(synchronised), FRAGMENTS_MAX)}"
+                f"of fragments to {least}..{most}"
             )
+        sizes = {spec.name: spec.num_values // counts[spec.name] for spec in synchronised}
         emptiest = [(0, fragment_id) for fragment_id in range(num_fragments)]
-        fragment_of: dict[str, int] = {}
-        for spec in sorted(synchronised, key=lambda spec: (-spec.num_values, spec.name)):
-            num_values, fragment_of[spec.name] = emptiest[0]
-            heapq.heapreplace(emptiest, (num_values + spec.num_values, fragment_of[spec.name]))
-        fragment_of |= {spec.name: num_fragments for spec in tensors if spec.is_merged_buffer}
-        return cls(tensors, _fragments(tensors, fragment_of), aliases)
+        fragments_of = {spec.name: [num_fragments] for spec in tensors if spec.is_merged_buffer}
+        for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
+            chosen = [heapq.heappop(emptiest) for _ in range(counts[name])]
+            fragments_of[name] = sorted(fragment_id for _, fragment_id in chosen)
+            for num_values, fragment_id in chosen:
+                heapq.heappush(emptiest, (num_values + sizes[name], fragment_id))
+        return cls(tensors, _fragments(tensors, fragments_of), aliases)
 
     @cached_property
     def digest(self) -> str:
@@ -294,8 +334,8 @@ class Manifest:
             raise ManifestError(f"there is no fragment {fragment_id}, the manifest has 0..{len(self.fragments) - 1}")
         slices, start = [], 0
         for name in self.fragments[fragment_id].tensor_names:
-            spec = self._by_name[name]
-            slices.append(TensorSlice(name, start, start + math.prod(spec.vector_shape), spec.vector_shape, spec.role))
+            holders = self._fragments_of[name]
+            slices.append(_slice(self._by_name[name], holders.index(fragment_id), len(holders), start))
             start = slices[-1].stop
         return tuple(slices)
 
@@ -329,17 +369,17 @@ class Manifest:
         if self.num_parameter_fragments != other.num_parameter_fragments:
             own, others = self.num_parameter_fragments, other.num_parameter_fragments
             return f"the local model has {own} fragments, the other {others}"
-        for name, fragment_id in self._fragment_of.items():
-            if other._fragment_of[name] != fragment_id:
-                return f"tensor {name!r} is in fragment {fragment_id} here and {other._fragment_of[name]} in the other"
+        for name in self._fragments_of:
+            if (here := self._placement(name)) != (there := other._placement(name)):
+                return f"tensor {name!r} is in fragment {here} here and {there} in the other"
         return None
 
     def to_dict(self) -> dict[str, Any]:
-        """Return data for msgpack or JSON. Tensor rows are name, shape, dtype, role, fragment (or None) and digest."""
+        """Return data for msgpack or JSON. Tensor rows are name, shape, dtype, role, `_placement` and digest."""
         return {
             "format": FORMAT_VERSION,
             "num_fragments": self.num_parameter_fragments,
-            "tensors": [[*_row(spec), self._fragment_of.get(spec.name), spec.values_digest] for spec in self.tensors],
+            "tensors": [[*_row(spec), self._placement(spec.name), spec.values_digest] for spec in self.tensors],
             "aliases": dict(self.aliases),
         }
 
@@ -378,29 +418,54 @@ class Manifest:
         return {spec.name: spec for spec in self.tensors}
 
     @cached_property
-    def _fragment_of(self) -> dict[str, int]:
-        return {name: fragment.fragment_id for fragment in self.fragments for name in fragment.tensor_names}
+    def _fragments_of(self) -> dict[str, list[int]]:
+        return _holders(self.fragments)
+
+    def _placement(self, name: str) -> int | list[int] | None:
+        """Return a tensor's fragment, the fragments of its stripes, or None if it is not sent."""
+        holders = self._fragments_of.get(name, [])
+        return list(holders) if len(holders) > 1 else next(iter(holders), None)
 
 
 def _row(spec: TensorSpec) -> list[Any]:
     return [spec.name, list(spec.shape), spec.dtype, spec.role]
 
 
-def _fragments(tensors: tuple[TensorSpec, ...], fragment_of: Mapping[str, int]) -> tuple[Fragment, ...]:
+def _slice(spec: TensorSpec, number: int, num_stripes: int, start: int = 0) -> TensorSlice:
+    """Return a tensor's stripe of this number. An only stripe is the tensor itself."""
+    if num_stripes == 1:
+        return TensorSlice(spec.name, start, start + math.prod(spec.vector_shape), spec.vector_shape, spec.role)
+    _check_stripes(spec, num_stripes)
+    stripe = Stripe(spec, number, num_stripes)
+    name, shape = f"{spec.name}[{number}::{num_stripes}]", (stripe.num_rows_before(spec.shape[0]), *spec.shape[1:])
+    return TensorSlice(name, start, start + math.prod(shape), shape, spec.role, stripe)
+
+
+def _fragments(tensors: tuple[TensorSpec, ...], fragments_of: Mapping[str, Sequence[int]]) -> tuple[Fragment, ...]:
     """Group `tensors` into fragments, preserving their order. Fragment IDs must start at 0."""
-    members: list[list[TensorSpec]] = [[] for _ in range(max(fragment_of.values(), default=-1) + 1)]
+    members: list[list[TensorSlice]] = [[] for _ in range(max(map(max, fragments_of.values()), default=-1) + 1)]
     for spec in tensors:
-        if spec.name in fragment_of:
-            members[fragment_of[spec.name]].append(spec)
+        holders = fragments_of.get(spec.name, ())
+        for number, fragment_id in enumerate(holders):
+            members[fragment_id].append(_slice(spec, number, len(holders)))
     return tuple(
         Fragment(
             fragment_id,
-            tuple(spec.name for spec in specs),
-            sum(math.prod(spec.vector_shape) for spec in specs),
-            any(spec.is_merged_buffer for spec in specs),
+            tuple(one.tensor_name for one in slices),
+            sum(math.prod(one.shape) for one in slices),
+            any(one.is_buffers for one in slices),
         )
-        for fragment_id, specs in enumerate(members)
+        for fragment_id, slices in enumerate(members)
     )
+
+
+def _holders(fragments: Iterable[Fragment]) -> dict[str, list[int]]:
+    """Return tensor name -> the fragments that list it."""
+    holders: dict[str, list[int]] = {}
+    for fragment in fragments:
+        for name in fragment.tensor_names:
+            holders.setdefault(name, []).append(fragment.fragment_id)
+    return holders
 
 
 def _is_size(size: object) -> bool:
@@ -438,31 +503,36 @@ def _check_aliases(aliases: Mapping[str, str], names: set[str]) -> None:
 def _check_fragments(fragments: tuple[Fragment, ...], tensors: tuple[TensorSpec, ...]) -> None:
     if not 1 <= len(fragments) <= FRAGMENTS_MAX:
         raise ManifestError(f"the manifest has {len(fragments)} fragments, 1..{FRAGMENTS_MAX} are possible")
-    fragment_of: dict[str, int] = {}
     for fragment in fragments:
         if not fragment.tensor_names:
             raise ManifestError(f"fragment {fragment.fragment_id} is empty")
-        for name in fragment.tensor_names:
-            if name in fragment_of:
-                raise ManifestError(f"tensor {name!r} is assigned twice, first to fragment {fragment_of[name]}")
-            fragment_of[name] = fragment.fragment_id
-    _check_coverage(fragments, tensors, fragment_of)
+        if len(set(fragment.tensor_names)) < len(fragment.tensor_names):
+            raise ManifestError(f"a tensor is assigned twice to fragment {fragment.fragment_id}")
+    fragments_of = _holders(fragments)
+    for spec in tensors:
+        _check_stripes(spec, len(fragments_of.get(spec.name, ())))
+    _check_coverage(fragments, tensors, fragments_of)
     if [fragment.fragment_id for fragment in fragments] != list(range(len(fragments))):
         raise ManifestError("fragments are not numbered consecutively from 0")
-    if fragments != _fragments(tensors, fragment_of):
+    if fragments != _fragments(tensors, fragments_of):
         raise ManifestError("a fragment's tensors are out of the manifest's order, or its number of values is wrong")
 
 
+def _check_stripes(spec: TensorSpec, count: int) -> None:
+    if count > 1 and not (spec.is_synchronised and spec.shape and count <= spec.shape[0]):
+        raise ManifestError(f"tensor {spec.name!r} is assigned twice or more, but is no parameter of {count} rows")
+
+
 def _check_coverage(
-    fragments: tuple[Fragment, ...], tensors: tuple[TensorSpec, ...], fragment_of: Mapping[str, int]
+    fragments: tuple[Fragment, ...], tensors: tuple[TensorSpec, ...], fragments_of: Mapping[str, Sequence[int]]
 ) -> None:
     """Check that the fragments hold exactly the parameters and merged buffers, with the buffers alone in the last."""
     buffers = {spec.name for spec in tensors if spec.is_merged_buffer}
     carried = {spec.name for spec in tensors if spec.is_synchronised} | buffers
-    for name in sorted(carried ^ fragment_of.keys()):
+    for name in sorted(carried ^ fragments_of.keys()):
         what = "is in no fragment" if name in carried else "is in a fragment but is not a non-empty parameter"
         raise ManifestError(f"tensor {name!r} {what}")
-    for name, fragment_id in sorted(fragment_of.items()):
+    for name, fragment_id in sorted((name, one) for name, holders in fragments_of.items() for one in holders):
         if (name in buffers) != (bool(buffers) and fragment_id == fragments[-1].fragment_id):
             raise ManifestError(
                 f"tensor {name!r} is in fragment {fragment_id}, but the last fragment must hold exactly the merged "
@@ -484,23 +554,28 @@ def _parse(data: object) -> tuple[tuple[TensorSpec, ...], tuple[Fragment, ...], 
         raise ManifestError(f"its tensors are not a list of at most {TENSORS_MAX} rows")
     if type(aliases) is not dict or any(type(text) is not str for pair in aliases.items() for text in pair):
         raise ManifestError("its aliases are not a table of names")
-    tensors, fragment_of = [], {}
+    tensors, fragments_of = [], {}
     for row in rows:
         if type(row) not in (list, tuple) or len(row) != 6 or type(row[1]) not in (list, tuple):
             raise ManifestError("a tensor is not a row of name, shape, type, role, fragment and digest")
-        name, shape, dtype, role, fragment_id, digest = row
+        name, shape, dtype, role, placement, digest = row
         if type(dtype) is not str or type(role) is not str:
             raise ManifestError(f"the type or the role of tensor {name!r:.80} is not a string")
         tensors.append(TensorSpec(name, tuple(shape), dtype, role, digest))  # type: ignore[arg-type]  # checked by TensorSpec
-        if fragment_id is not None:
-            if type(fragment_id) is not int or not 0 <= fragment_id < FRAGMENTS_MAX:
-                raise ManifestError(f"tensor {name!r:.80} has invalid fragment {fragment_id!r:.80}")
-            fragment_of[name] = fragment_id
-    fragments = _fragments(tuple(tensors), fragment_of)
+        if placement is not None:
+            fragments_of[name] = _parse_placement(name, placement)
+    fragments = _fragments(tuple(tensors), fragments_of)
     count = sum(not fragment.is_buffers for fragment in fragments)
     if data["num_fragments"] != count or type(data["num_fragments"]) is not int:
         raise ManifestError(f"it has {count} fragments of parameters, but states {data['num_fragments']!r:.80}")
     return tuple(tensors), fragments, aliases
+
+
+def _parse_placement(name: str, placement: Any) -> list[int]:
+    holders = list(placement) if type(placement) in (list, tuple) and len(placement) > 1 else [placement]
+    if not all(type(one) is int and 0 <= one < FRAGMENTS_MAX for one in holders) or holders != sorted(set(holders)):
+        raise ManifestError(f"tensor {name!r:.80} has invalid fragment {placement!r:.80}")
+    return holders
 
 
 NAMES_MAX: Final = 3

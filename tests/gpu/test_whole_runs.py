@@ -93,10 +93,11 @@ def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(
 
 
 @pytest.mark.soak
-def test_a_model_with_gpt2s_vocabulary_trains_in_full_through_a_kill(small_run, tiny_model, chat_file, start_together):  # noqa: F811
+@pytest.mark.parametrize("flags", [[], ["--set=sync.num_fragments=4"]], ids=["stripes", "a table for the kernels"])
+def test_gpt2s_vocabulary_trains_in_full_through_a_kill(small_run, tiny_model, chat_file, start_together, flags):  # noqa: F811
     start_together(2)
-    model = tiny_model(vocab_size=50_257, hidden_size=64, tie_word_embeddings=True)  # a table for the kernels
-    train_through_a_kill(small_run, f"--model={model}", f"--data={chat_file()}", "--lr=0.01")
+    model = tiny_model(vocab_size=50_257, hidden_size=64, tie_word_embeddings=True)
+    train_through_a_kill(small_run, f"--model={model}", f"--data={chat_file()}", "--lr=0.01", *flags)
     assert small_run.count("us-0", "learner.reset") == 0
 
 

@@ -5,7 +5,7 @@ from torch import nn
 
 from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.run.ids import ContributionId
-from isles.proto.run.manifest import Manifest
+from isles.proto.run.manifest import NO_STRIPES, Manifest
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.comm.delta_encoding import encode_delta
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
@@ -19,6 +19,7 @@ from isles.workers.learner.tensors.windows import whole_parts
 from support.wait import until
 
 SHAPES = [(40, 90), (11, 9), (20, 3, 4, 5), (2100,), (5,), (), (0,)]
+STRIPES = {"0": 2, "1": 2, "2": 2}
 
 
 def make_model(device, dtypes=(torch.float32,), shapes=SHAPES):
@@ -32,10 +33,10 @@ def make_model(device, dtypes=(torch.float32,), shapes=SHAPES):
 class Worker:
     """Uses windows if `has_room` is not None. A test may change it, and call `own.place`."""
 
-    def __init__(self, model, has_room=None, num_fragments=2, **sync):
+    def __init__(self, model, has_room=None, num_fragments=2, stripes=NO_STRIPES, **sync):
         self.model, self.has_room, self.sync = model, has_room, SyncSettings(**sync)
         tensors = describe(model)
-        self.flat = flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, num_fragments))
+        self.flat = flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, num_fragments, stripes))
         self.deltas, self.own = DeltaBuffers(flat, self.sync), None
         if has_room is not None:
             held = whole_parts(slot.place for slot in flat.slots().values())

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from isles.ops.planning.capacity.settings import PlanSettings
-from isles.proto.rules.sizing import ModelSize, choose_num_fragments
-from isles.proto.run.manifest import Manifest
+from isles.proto.rules.sizing import ModelSize, split_model
 from isles.proto.run.record import Scalar, SyncSettings
 from isles.workers.learner.optimizers.step_scaling import rate_limit
 from isles.workers.learner.tensors.inspection import describe
@@ -25,10 +24,10 @@ def planned_task(settings: Mapping[str, Scalar]) -> MicroBatchTask:
 def with_model(settings: PlanSettings, task: MicroBatchTask) -> PlanSettings:
     """Fill in the trained tensors' sizes and rate, and the H and P of a new run unless they were given."""
     tensors = describe(task.build_meta_model(), allow_meta=True)
-    given, sync, count = settings.model_fields_set, SyncSettings(), settings.num_fragments
-    if "num_fragments" not in given:
-        count = choose_num_fragments([spec.num_values for spec in tensors.specs if spec.is_synchronised], sync)
-    manifest = Manifest.build(tensors.specs, tensors.aliases, count)
+    given, sync = settings.model_fields_set, SyncSettings()
+    if "num_fragments" in given:
+        sync = sync.model_copy(update={"num_fragments": settings.num_fragments})
+    manifest = split_model(tensors.specs, tensors.aliases, sync)
     size = ModelSize.of(manifest)
     return settings.model_copy(
         update={
@@ -36,7 +35,7 @@ def with_model(settings: PlanSettings, task: MicroBatchTask) -> PlanSettings:
             "largest_fragment": size.largest_values,
             "learning_rate": task.schedule.peak,
             "rate_limit": rate_limit(manifest),
-            "num_fragments": count,
+            "num_fragments": manifest.num_parameter_fragments,
             "interval_steps": settings.interval_steps if "interval_steps" in given else sync.interval_steps,
         }
     )

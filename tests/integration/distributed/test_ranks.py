@@ -23,6 +23,7 @@ from isles.ops.admin.rescue import find_rescue
 from isles.ops.admin.stored_parameters import read_parameters
 from isles.proto.errors import BrokerLostError, ConfigError, FencedError, ManifestError, UnreachableError, UsageError
 from isles.proto.messages import ChangeRate, Fenced, LowerBudget, RaiseBudget
+from isles.proto.run.manifest import Manifest
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner import checkpoint
 from isles.workers.learner.distributed import rank_model
@@ -34,11 +35,17 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 TOLERANCE = 1e-5
 """Absolute, on parameters near 1. The forms differ only in the order of float32 sums."""
 STEPS = 18
+STRIPED = ("embed.weight", "down.weight")
+"""One is tied, and the other is split by columns under tensor parallelism."""
 OPTIMIZERS = {
     "adam": adam,
     "copies": lambda parameters: ScheduleFree(parameters, lr=0.1),
     "two": lambda parameters: [adam(parameters[:2]), torch.optim.SGD(parameters[2:], lr=0.01, momentum=0.9)],
 }
+
+
+def with_stripes(specs, aliases, sync):
+    return Manifest.build(specs, aliases, sync.num_fragments, dict.fromkeys(STRIPED, min(2, sync.num_fragments)))
 
 
 @contextmanager
@@ -52,7 +59,10 @@ def run(folder, cluster=None, **settings):
             cluster.start_broker()
             cluster.start_outer()
         budget = Budget(tokens=STEPS * BATCH)
-        with mock.patch("isles.workers.learner.tensors.flat.BUCKET_VALUES", 50):
+        with (
+            mock.patch("isles.workers.learner.tensors.flat.BUCKET_VALUES", 50),
+            mock.patch("isles.workers.learner.comm.new_run.split_model", with_stripes),
+        ):
             yield {"learner": "node", "sync": sync, "budget": budget, "connect": cluster.transport.connect}
     finally:
         cluster.close()

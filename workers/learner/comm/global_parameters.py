@@ -27,12 +27,12 @@ from isles.proto.messages import (
     VersionReply,
 )
 from isles.proto.run.ids import FragmentId, Version
-from isles.proto.run.manifest import MARKED_ROLES, Manifest
+from isles.proto.run.manifest import MARKED_ROLES, Manifest, TensorSlice
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.observers import size_observers
-from isles.workers.learner.tensors.slots import is_resized_table, tensor_of
+from isles.workers.learner.tensors.slots import is_resized_table, rows_of, tensor_of
 
 FETCHES_MAX: Final = 5
 """Fetch attempts per fragment. The store keeps only recent versions, so a blob can be pruned during a slow transfer;
@@ -96,22 +96,34 @@ class GlobalParameters:
         """
         return dict(self.each_tensor())
 
-    def each_tensor(self, skipped: Container[FragmentId] = ()) -> Iterator[tuple[str, Tensor]]:
-        """Yield the items of `tensors`, except those of `skipped` fragments, converting one at a time."""
-        types = {spec.name: spec.dtype for spec in self.manifest.tensors}
-        aliases: dict[str, list[str]] = {}
+    def each_tensor(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the items of `tensors`, converting one at a time. A striped tensor comes with its last stripe."""
+        unfinished: dict[str, Tensor] = {}
+        for names, place, tensor in self._each_place():
+            if (stripe := place.stripe) is None:
+                yield from ((name, tensor) for name in names)
+                continue
+            if stripe.first == 0:
+                unfinished[place.tensor_name] = tensor.new_empty(stripe.tensor.shape)
+            rows_of(place, unfinished[place.tensor_name]).copy_(tensor)
+            if stripe.first == stripe.step - 1:
+                yield from dict.fromkeys(names, unfinished.pop(place.tensor_name)).items()
+
+    def _each_place(self, skipped: Container[FragmentId] = ()) -> Iterator[tuple[list[str], TensorSlice, Tensor]]:
+        """Yield the tensors and stripes outside `skipped` fragments in the model's dtype, each with all its names."""
+        types = {spec.name: getattr(torch, spec.dtype) for spec in self.manifest.tensors}
+        names = {name: [name] for name in types}
         for alias, owner in self.manifest.aliases.items():
-            aliases.setdefault(owner, []).append(alias)
+            names[owner].append(alias)
         for fragment in (one for one in self.manifest.fragments if one.fragment_id not in skipped):
             values = self._values(fragment.fragment_id)
-            for piece in self.manifest.slices(fragment.fragment_id):
-                tensor = tensor_of(values[piece.start : piece.stop], piece, getattr(torch, types[piece.name]))
-                for name in (piece.name, *aliases.get(piece.name, ())):
-                    yield name, tensor
+            for place in self.manifest.slices(fragment.fragment_id):
+                name = place.tensor_name
+                yield names[name], place, tensor_of(values[place.start : place.stop], place, types[name])
         for spec in self.manifest.tensors:
             if spec.role in MARKED_ROLES and not spec.num_values:  # in no fragment, but a strict load needs it
-                for name in (spec.name, *aliases.get(spec.name, ())):
-                    yield name, torch.empty(spec.shape, dtype=getattr(torch, spec.dtype), device=HOST)
+                empty = torch.empty(spec.shape, dtype=types[spec.name], device=HOST)
+                yield names[spec.name], TensorSlice(spec.name, 0, 0, spec.vector_shape, spec.role), empty
 
     def _values(self, fragment: FragmentId) -> Tensor:
         return self.fragments[fragment].values
@@ -129,20 +141,25 @@ class GlobalParameters:
         """Copy the values into a model by name. Raises ManifestMismatchError if the model differs."""
         size_observers(model)
         own = named_tensors(model, self.manifest.names)
-        for name, values in self.each_tensor(skipped):
-            tensor = own.get(name)
-            is_buffer = not isinstance(tensor, nn.Parameter)
-            if tensor is not None and is_buffer and (not values.numel() or is_resized_table(tensor, values)):
-                continue  # a cache, which an earlier evaluation may have filled or grown
-            if tensor is None or tensor.shape != values.shape:
-                what = "no such tensor" if tensor is None else f"the shape {tuple(tensor.shape)}"
-                raise ManifestMismatchError(
-                    f"Tensor {name!r} of run {self.record.run} has the shape {tuple(values.shape)}, but the local "
-                    f"model has {what}. Build it from the run's task and task settings."
-                )
-            if tensor.dim() and not tensor.is_contiguous() and torch.equal(tensor.cpu(), values.to(tensor.dtype)):
-                continue  # an expanded constant cannot be written
-            tensor.copy_(values)
+        for names, place, values in self._each_place(skipped):
+            for name in names:
+                self._load(name, own.get(name), place, values)
+
+    def _load(self, name: str, tensor: Tensor | None, place: TensorSlice, values: Tensor) -> None:
+        is_buffer = not isinstance(tensor, nn.Parameter)
+        if tensor is not None and is_buffer and (not values.numel() or is_resized_table(tensor, values)):
+            return  # a cache, which an earlier evaluation may have filled or grown
+        shape = place.stripe.tensor.shape if place.stripe else tuple(values.shape)
+        if tensor is None or tensor.shape != shape:
+            what = "no such tensor" if tensor is None else f"the shape {tuple(tensor.shape)}"
+            raise ManifestMismatchError(
+                f"Tensor {name!r} of run {self.record.run} has the shape {shape}, but the local model has {what}. "
+                "Build it from the run's task and task settings."
+            )
+        target = rows_of(place, tensor)
+        if tensor.dim() and not tensor.is_contiguous() and torch.equal(target.cpu(), values.to(tensor.dtype)):
+            return  # an expanded constant cannot be written
+        target.copy_(values)
 
 
 class StreamedParameters(GlobalParameters):
@@ -213,16 +230,17 @@ class ModelParameters(GlobalParameters):
         return flat if pairs and parameters_digest(flat) == self._digests[fragment] else None
 
     def _pairs(self, fragment: FragmentId, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
-        """Return each parameter with its view of `flat`, or nothing if the model cannot hold the fragment."""
+        """Return each parameter or stripe with its view of `flat`, or nothing if the model cannot hold the fragment."""
         own = named_tensors(self._model, self.manifest.names)
         pairs: list[tuple[Tensor, Tensor]] = []
         for piece in self.manifest.slices(fragment):
-            one = own.get(piece.name)
-            if not isinstance(one, nn.Parameter) or (one.dtype, one.shape) != (torch.float32, piece.shape):
+            name, shape = piece.tensor_name, piece.stripe.tensor.shape if piece.stripe else piece.shape
+            one = own.get(name)
+            if not isinstance(one, nn.Parameter) or (one.dtype, one.shape) != (torch.float32, shape):
                 return []
-            if any(own.get(alias) is not one for alias, owner in self.manifest.aliases.items() if owner == piece.name):
+            if any(own.get(alias) is not one for alias, owner in self.manifest.aliases.items() if owner == name):
                 return []
-            pairs.append((one, flat[piece.start : piece.stop].view(piece.shape)))
+            pairs.append((rows_of(piece, one), flat[piece.start : piece.stop].view(piece.shape)))
         return pairs
 
 

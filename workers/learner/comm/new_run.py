@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from isles.proto.config.credentials import secret_settings
 from isles.proto.rules.automatic import AUTO, AUTOMATIC, without_fixed
-from isles.proto.rules.sizing import choose_num_fragments
+from isles.proto.rules.sizing import choose_num_fragments, split_model
 from isles.proto.run.features import ABSOLUTE_BUFFERS, AUTO_INTERVAL, PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings, TokenUnit
@@ -49,10 +49,11 @@ class NewRun:
 
     def manifest(self, tensors: ModelTensors) -> Manifest:
         """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
+        if not self.budget.rounds:
+            return split_model(tensors.specs, tensors.aliases, self.sync)
+        # This budget is a sum over the fragments, so more of them would shorten the training.
         sizes = [spec.num_values for spec in tensors.specs if spec.is_synchronised]
-        count = choose_num_fragments(sizes, self.sync)
-        if self.budget.rounds:  # a sum over the fragments, so more of them would shorten the training
-            count = min(count, self.sync.num_fragments)
+        count = min(choose_num_fragments(sizes, self.sync), self.sync.num_fragments)
         return Manifest.build(tensors.specs, tensors.aliases, count)
 
     def record(self, manifest: Manifest) -> RunRecord:

@@ -41,7 +41,7 @@ def _other_remedy(manifest: Manifest, bytes_max: int) -> str:
     trained = [spec for spec in manifest.tensors if spec.is_synchronised]
     largest = max(trained, key=lambda spec: spec.num_values)
     if blob_bytes_bound(largest.num_values) > bytes_max:
-        return f"; tensor {largest.name!r} alone exceeds it, and tensors are never split"
+        return f"; tensor {largest.name!r} alone exceeds it, so no value of sync.num_fragments would help"
     count, count_max = manifest.num_parameter_fragments, min(len(trained), FRAGMENTS_MAX)
     while count < count_max:
         count = min(2 * count, count_max)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from typing import Final
 
 import torch
@@ -78,15 +78,15 @@ class GroupFlatModel(FlatModel):
         self, fragment: int, memory: HostMemory = NEW_MEMORY
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         lives, residuals = {}, {}
-        for name in self.names(fragment):
-            spec = self._layout.specs[name]
+        for place in self._places[fragment]:
+            name, spec = place.name, self._layout.specs[place.tensor_name]
             if spec.role == "buffer_bits":  # the vector holds them exactly
                 continue
             if (dtype := dtype_named(spec.dtype)) != torch.float32:
-                lives[name] = memory.empty(spec.shape, dtype)
+                lives[name] = memory.empty(place.shape, dtype)
                 self._read("live", spec.dtype, {name: lives[name]})
             if dtype not in EXACT_DTYPES:
-                residuals[name] = memory.empty(spec.shape, torch.float32)
+                residuals[name] = memory.empty(place.shape, torch.float32)
                 self._read("residual", "float32", {name: residuals[name]})
         return lives, residuals
 
@@ -97,8 +97,11 @@ class GroupFlatModel(FlatModel):
         start, places = bucket.values.start, self._places[bucket.fragment][bucket.slots]
         return {one.name: values[one.start - start : one.stop - start].view(one.shape) for one in places}
 
+    def _are_replicated(self, names: Iterable[str]) -> bool:
+        return all(self._rank.places[name].tensor_name in self._layout.replicated for name in names)
+
     def _read(self, what: str, dtype: str, wholes: dict[str, torch.Tensor]) -> None:
-        if self._layout.replicated.issuperset(wholes):
+        if self._are_replicated(wholes):
             for name, out in wholes.items():
                 self._rank.read_part(what, name, out)
         else:
@@ -106,5 +109,5 @@ class GroupFlatModel(FlatModel):
 
     def _write(self, bucket: Bucket, values: torch.Tensor, *, is_correction: bool) -> None:
         wholes = self._wholes(bucket, values)
-        is_replicated = self._layout.replicated.issuperset(wholes)
+        is_replicated = self._are_replicated(wholes)
         self._calls.run(self._rank.write, list(wholes), is_correction, is_replicated, values=values, wholes=wholes)

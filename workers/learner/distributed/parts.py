@@ -9,7 +9,7 @@ The threads use the ranks' private channel, so they cannot wait for the model's 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -17,14 +17,16 @@ from torch import Tensor
 
 from isles.proto.codec.frame import Buffer
 from isles.proto.codec.torch_codec import HOST
+from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.connection import Tag
 from isles.workers.learner.distributed.layout import Layout
 from isles.workers.learner.distributed.rank_model import RankModel
 from isles.workers.learner.sync.parcels import Share, contribution_layout
 from isles.workers.learner.sync.parts import Parts
+from isles.workers.learner.tensors.dtensors import Part
 from isles.workers.learner.tensors.flat import FlatModel
-from isles.workers.learner.tensors.windows import find_windows
+from isles.workers.learner.tensors.windows import Window, find_windows, stripe_parts
 
 
 class GroupParts(Parts):
@@ -38,7 +40,7 @@ class GroupParts(Parts):
             {
                 peer: windows
                 for peer in calls.channel.followers
-                if (windows := [one for one in find_windows(places, layout.parts[peer]) if one.is_owned])
+                if (windows := _owned_windows(places, layout.parts[peer]))
             }
             for places in map(flat.places, range(flat.manifest.num_parameter_fragments))
         ]
@@ -86,3 +88,7 @@ class GroupParts(Parts):
 
     def read_residual(self, fragment: int, out: Tensor) -> None:
         self._calls.run(self._rank.read_residual, fragment, wholes=self._named(fragment, out))
+
+
+def _owned_windows(places: Sequence[TensorSlice], parts: Mapping[str, Part]) -> list[Window]:
+    return [one for one in find_windows(places, {**parts, **stripe_parts(places, parts)}) if one.is_owned]

@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ManifestError, StoreError
-from isles.proto.run.manifest import Manifest, Role
+from isles.proto.run.manifest import Manifest, Role, TensorSlice
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.checkpoint import Checkpoint, read_verified, write_shard
 from isles.workers.learner.checks.owner import Checks
@@ -35,6 +35,7 @@ from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.samples import sample
 from isles.workers.learner.tensors.slots import TensorSlot, operands, read_exact, subtract_exact, write_exact
 from isles.workers.learner.tensors.swap import WeightSwap
+from isles.workers.learner.tensors.windows import stripe_parts
 
 FILE_BYTES_MIN: Final = 1 << 20
 FILE_BYTES_MAX: Final = 256 << 20
@@ -68,8 +69,10 @@ class RankModel:
         self._channel = calls.channel
         self._fsdp_modules = fsdp_modules(model)
         self.inner = InnerOptimizers(optimizers)
+        self.places: dict[str, TensorSlice] = {}
+        """The synchronised tensors and stripes, by the names that the operations take."""
         self.slots: dict[str, TensorSlot] = {}
-        """The synchronised tensors of which this rank holds values."""
+        """Those of which this rank holds values."""
         self._checks = checks
         self.tensors: ModelTensors
         self.averages: Mapping[str, torch.Tensor] = {}
@@ -131,14 +134,18 @@ class RankModel:
             for parts in (one for one in self._parts_by_rank.values() if spec.name in one):
                 box = parts[spec.name].box[: len(spec.shape)]
                 parts[spec.name] = parts[spec.name]._replace(box=[*box, [0, spec.vector_shape[-1]]])
+        fragments = range(len(manifest.fragments))
+        self.places = {one.name: one for fragment in fragments for one in manifest.slices(fragment)}
+        for parts in self._parts_by_rank.values():
+            parts.update(stripe_parts(self.places.values(), parts))
         sources: dict[str, nn.Parameter | BufferSlot] = {**self.tensors.parameters, **self.tensors.buffers}
         dtypes = {spec.name: dtype_named(spec.dtype) for spec in manifest.tensors}
-        self.slots = {
-            one.name: _LocalSlot(one, sources[one.name], dtypes[one.name])
-            for fragment in manifest.fragments
-            for one in manifest.slices(fragment.fragment_id)
-            if one.name in self._parts and box_size(self._parts[one.name].box)
-        }
+        self.slots = {}
+        for name, place in self.places.items():
+            if name in self._parts and box_size(self._parts[name].box):
+                tensor = place.tensor_name
+                first_row = self._parts[tensor].box[0][0] if place.stripe else 0
+                self.slots[name] = _LocalSlot(place, sources[tensor], dtypes[tensor], first_row)
 
     def open_deltas(self, sync_text: str, is_async: bool) -> None:
         """Set up this rank's part of the pending deltas, after the last `bind`."""
@@ -222,21 +229,21 @@ class RankModel:
 
     def follow(self, fragment: int, updates: Sequence[int], own: int | None, is_own: bool) -> None:
         """See `PartDeltas.follow`."""
-        with self.inner.following(self._parameters(self._manifest.fragments[fragment].tensor_names)):
+        with self.inner.following(self._parameters(self._names(fragment))):
             self.deltas.follow(fragment, updates, own, is_own)
 
     def load(
         self, fragment: int, is_anchor_wanted: bool, has_residual: bool, *, wholes: Sequence[Tensors] = ()
     ) -> None:
         """Take this rank's part of the leader's anchor and residual, `wholes`. Followers may not want the anchor."""
-        names, (anchor, residual) = self._manifest.fragments[fragment].tensor_names, [*wholes, {}, {}][:2]
+        names, (anchor, residual) = self._names(fragment), [*wholes, {}, {}][:2]
         if is_anchor_wanted:
             anchor = self._transfer.scatter(names, anchor)
         self.deltas.load(fragment, anchor, self._transfer.scatter(names, residual) if has_residual else None)
 
     def read_residual(self, fragment: int, *, wholes: Tensors | None = None) -> None:
         """Gather a fragment's residual on the leader."""
-        for name in self._manifest.fragments[fragment].tensor_names:
+        for name in self._names(fragment):
             self._transfer.gather([name], torch.float32, partial(self.deltas.read_residual, fragment), wholes or {})
 
     @torch.no_grad()
@@ -250,8 +257,12 @@ class RankModel:
         """Clear the optimizer state of these parameters."""
         self.inner.forget(self._parameters(names))
 
+    def _names(self, fragment: int) -> list[str]:
+        return [place.name for place in self._manifest.slices(fragment)]
+
     def _parameters(self, names: Sequence[str]) -> list[nn.Parameter]:
-        return [self.tensors.parameters[name] for name in names if name in self.tensors.parameters]
+        wholes = (self.places[name].tensor_name for name in names)
+        return [self.tensors.parameters[name] for name in wholes if name in self.tensors.parameters]
 
     def _plain_parameters(self) -> dict[str, nn.Parameter]:
         """Return the synchronised and the local parameters that are not sharded."""

@@ -69,7 +69,7 @@ def decay_factor(optimizer: Optimizer, group: Group) -> float | None:
 class _Watched:
     """One optimizer, and its steps that are not counted yet."""
 
-    def __init__(self, optimizer: Optimizer, slots: Mapping[int, int]) -> None:
+    def __init__(self, optimizer: Optimizer, slots: Mapping[int, Sequence[int]]) -> None:
         self.optimizer = optimizer
         self.thinner: DecayThinner | None = None
         self.steps: list[Step] = []
@@ -174,8 +174,8 @@ class DecayWatch:
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
-        self._slots: dict[int, int] = {}
-        """The ID of a synchronised parameter -> its `tensor_slot`."""
+        self._slots: dict[int, list[int]] = {}
+        """The ID of a synchronised parameter -> its `tensor_slot`, or those of its stripes."""
         self._watched: list[_Watched] = []
         self._late: tuple[list[tuple[Optimizer, Step]], HostCopy] | None = None
         """Steps that wait for numbers from a GPU."""
@@ -192,12 +192,11 @@ class DecayWatch:
         Call it before `StepScaler.start`, so that its hooks see the scaled rates.
         """
         count, dtypes = manifest.num_parameter_fragments, {one.name: one.dtype for one in manifest.tensors}
-        slots = {
-            one.name: tensor_slot(fragment, index, count)
-            for fragment in range(count)
-            for index, one in enumerate(manifest.slices(fragment))
-        }
-        self._slots = {id(parameters[name]): slot for name, slot in slots.items() if name in parameters}
+        slots = defaultdict[str, list[int]](list)
+        for fragment in manifest.fragments[:count]:
+            for index, name in enumerate(fragment.tensor_names):
+                slots[name].append(tensor_slot(fragment.fragment_id, index, count))
+        self._slots = {id(parameters[name]): own for name, own in slots.items() if name in parameters}
         is_exact = all(dtypes[name] in EXACT_DTYPES for name in slots)
         self._margin = 1.0 if is_exact else ROUNDED_MARGIN
         for optimizer, is_wrapper in nested_optimizers(self._optimizers):
@@ -293,8 +292,8 @@ class DecayWatch:
             for group, rate, decay, tensors in () if is_skipped is not None and read(is_skipped) else groups:
                 if 0 < (share := (decay_factor(optimizer, group) or 0) * read(rate) * read(decay)) < 1:
                     amount = -math.log1p(-share)
-                    for slot in map(self._slots.get, map(id, tensors)):
-                        if slot is not None:
+                    for tensor in tensors:
+                        for slot in self._slots.get(id(tensor), ()):
                             taken[slot] += amount
 
     def _check_unseen(self, progress: float) -> None:

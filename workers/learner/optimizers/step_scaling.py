@@ -41,9 +41,7 @@ def rate_limit(manifest: Manifest) -> float:
     The width is the median of sqrt(rows x columns), which is the spectral norm of an update of rank one whose values
     have size 1. Filters and stacked experts count with their two longest sides.
     """
-    shapes = [
-        tensor.shape for fragment in range(manifest.num_parameter_fragments) for tensor in manifest.slices(fragment)
-    ]
+    shapes = [spec.shape for spec in manifest.tensors if spec.is_synchronised]
     widths = [math.sqrt(math.prod(sorted(shape)[-2:])) for shape in shapes if len(shape) > 1]
     return min(RATE_MAX, SPECTRAL_STEP_MAX / max(1.0, statistics.median(widths or [1.0])))
 

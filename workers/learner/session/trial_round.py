@@ -29,7 +29,8 @@ def time_round(tensors: ModelTensors, manifest: Manifest, sync: SyncSettings, cl
         return None
     by_size = sorted(manifest.fragments[: manifest.num_parameter_fragments], key=lambda one: one.num_values)
     typical = by_size[len(by_size) // 2]
-    fragment, names = typical.fragment_id, typical.tensor_names
+    fragment = typical.fragment_id
+    names = [place.name for place in flat.places(fragment)]
     times_larger = sum(one.num_values for one in by_size) // typical.num_values
 
     def has_room_for_all(device: torch.device, size_bytes: int, *, is_held: bool) -> bool:

@@ -23,6 +23,7 @@ from isles.proto.codec.torch_levels import compress, quantise
 from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.devices.uploads import upload
 from isles.workers.learner.sync.masks import Movement, Zeros, grid_of
+from isles.workers.learner.tensors.slots import rows_of
 from isles.workers.learner.tensors.windows import Piece, Window, whole_window
 
 FINE_STEP: Final = 0.5
@@ -86,7 +87,7 @@ class Directions:
     @classmethod
     def of_fragment(cls, places: Sequence[TensorSlice], tensors: Sequence[Tensor]) -> Directions:
         """Create them for a whole fragment that is encoded on the host, given its live tensors."""
-        return cls(whole_window(places), lambda piece: tensors[piece.number], HOST)
+        return cls(whole_window(places), lambda piece: rows_of(piece.place, tensors[piece.number]), HOST)
 
     # ---------------------------------------------------------------------------------------------- the training thread
 

@@ -63,7 +63,7 @@ class Parts:
             self.own.read_residual(fragment, name, view)
 
     def _named(self, fragment: int, vector: Tensor) -> Tensors:
-        names = self._flat.fragments[fragment].tensor_names
+        names = [place.name for place in self._flat.places(fragment)]
         return dict(zip(names, self._flat.views(fragment, vector).parts, strict=True))
 
 

@@ -62,7 +62,7 @@ class FlatModel:
         self.swap, self.withheld = WeightSwap(), tensors.withheld
         sources: dict[str, nn.Parameter | BufferSlot] = {**tensors.parameters, **tensors.buffers}
         self._slots = tuple(
-            tuple(TensorSlot(one, sources[one.name], self.dtypes[one.name]) for one in places)
+            tuple(TensorSlot(one, sources[one.tensor_name], self.dtypes[one.tensor_name]) for one in places)
             for places in self._places
         )
         self.device = self._slots[0][0].live.device
@@ -70,7 +70,7 @@ class FlatModel:
     def _arrange(self, manifest: Manifest) -> None:
         self.num_values = tuple(fragment.num_values for fragment in manifest.fragments)
         self.wait_factor = max(1.0, max(self.num_values) / FRAGMENT_VALUES)
-        """Scales time limits for work on a fragment: a large tensor stays whole, and may be many times the target."""
+        """Scales time limits for work on a fragment: without stripes, it may be many times the target."""
         self.manifest, self.fragments = manifest, manifest.fragments
         self.dtypes: dict[str, torch.dtype] = {spec.name: getattr(torch, spec.dtype) for spec in manifest.tensors}
         self._places: tuple[Sequence[TensorSlice], ...] = tuple(
@@ -82,11 +82,11 @@ class FlatModel:
         return self.gather if allows_threads(self.device) else None
 
     def parameters(self, fragment: int) -> tuple[nn.Parameter, ...]:
-        """Return a fragment's parameters in manifest order; empty for the buffer fragment."""
+        """Return a fragment's parameters, striped ones whole, in manifest order; empty for the buffer fragment."""
         return tuple(slot.source for slot in self._slots[fragment] if isinstance(slot.source, nn.Parameter))
 
     def slots(self) -> dict[str, TensorSlot]:
-        """Return the slots of all parameters by name."""
+        """Return the slots of all parameters by the names of their places."""
         return {
             slot.place.name: slot for slots in self._slots[: self.manifest.num_parameter_fragments] for slot in slots
         }
@@ -120,7 +120,8 @@ class FlatModel:
         if out is None:
             out = torch.empty(bucket.values.stop - start, dtype=torch.float32, device=HOST)
         slots = self._slots[bucket.fragment][bucket.slots]
-        if all(slot.dtype == torch.float32 and not slot.is_words and slot.live.is_cpu for slot in slots):
+        is_plain = all(slot.dtype == torch.float32 and not slot.is_words and slot.live.is_cpu for slot in slots)
+        if is_plain and not any(slot.place.stripe for slot in slots):  # `reshape` would copy a stripe once more
             return torch.cat([slot.live.detach().reshape(-1) for slot in slots], out=out)
         is_small = len(out) <= 2 * BUCKET_VALUES  # each copy to the host waits for the device, so make only one
         joined = torch.empty_like(out, device=self.device) if is_small and out.device != self.device else out
@@ -165,7 +166,7 @@ class FlatModel:
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         """Return a fragment's non-float32 live tensors and its rounding residuals.
 
-        Both are host copies by name, in their own shapes. With the gathered vector they restore it bit for bit.
+        Both are host copies by the names of their places. With the gathered vector they restore it bit for bit.
         """
         slots = [slot for slot in self._slots[fragment] if slot.dtype != torch.float32 and not slot.is_words]
         native_params = {one.place.name: memory.empty(one.place.shape, one.dtype).copy_(one.live) for one in slots}

@@ -66,6 +66,11 @@ def values_of(tensor: torch.Tensor, place: TensorSlice) -> torch.Tensor:
     return (as_words(tensor) if place.role == "buffer_bits" else tensor).flatten().float()
 
 
+def rows_of(place: TensorSlice, whole: torch.Tensor) -> torch.Tensor:
+    """Return the view of a stripe in its tensor, or the tensor itself if it has no stripes."""
+    return whole if place.stripe is None else whole.detach()[place.stripe.rows]
+
+
 def _word_type(dtype: torch.dtype) -> torch.dtype:
     if dtype.itemsize > 1:
         return torch.int16
@@ -86,11 +91,13 @@ def is_resized_table(tensor: torch.Tensor, first: torch.Tensor) -> bool:
 
 @dataclass(slots=True)
 class TensorSlot:
-    """A tensor of the model, with its place in the vector of its fragment."""
+    """A tensor of the model or a stripe of one, with its place in the vector of its fragment."""
 
     place: TensorSlice
     source: nn.Parameter | BufferSlot
     dtype: torch.dtype
+    first_row: int = 0
+    """The row of the whole tensor at which this process's part begins."""
     rounding_residual: torch.Tensor | None = None
     """Float32; None = zeros. If it is in pinned memory, the host may read it only after a wait for the device."""
     _fitting: torch.Tensor | None = field(default=None, init=False)
@@ -104,7 +111,9 @@ class TensorSlot:
     def live(self) -> torch.Tensor:
         """The tensor that the model computes with, or its words. Raises ManifestError if its form has changed."""
         if not isinstance(self.source, BufferSlot):
-            return self.source
+            if (stripe := self.place.stripe) is None:
+                return self.source
+            return local(self.source).detach()[(stripe.first - self.first_row) % stripe.step :: stripe.step]
         tensor = self.source.tensor
         shape = self.place.shape[:-1] if self.is_words else self.place.shape
         if (tensor.dtype, tensor.shape) == (self.dtype, shape):

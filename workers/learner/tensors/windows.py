@@ -99,6 +99,16 @@ def whole_parts(places: Iterable[TensorSlice]) -> dict[str, Part]:
     return {place.name: Part(whole_box(place.shape), is_owned=True) for place in places}
 
 
+def stripe_parts(places: Iterable[TensorSlice], parts: Mapping[str, Part]) -> dict[str, Part]:
+    """Return the parts of the stripes among `places`, for a process that holds these `parts` of whole tensors."""
+    found = {}
+    for place in places:
+        if place.stripe is not None and (part := parts.get(place.tensor_name)):
+            rows = [place.stripe.num_rows_before(row) for row in part.box[0]]
+            found[place.name] = part._replace(box=[rows, *part.box[1:]])
+    return found
+
+
 def whole_window(places: Sequence[TensorSlice]) -> Window:
     """Return one window of a whole fragment, however large it is."""
     boxes = [whole_box(place.shape) for place in places]

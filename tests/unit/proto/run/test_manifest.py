@@ -435,6 +435,30 @@ def test_another_split_of_the_same_model_is_a_difference() -> None:
     assert one.difference(other) == "tensor 'a' is in fragment 0 here and 1 in the other"
 
 
+def test_stripes_are_tensors_of_their_own_in_different_fragments() -> None:
+    specs = [parameter("a", 40), parameter("table", 7, 2)]
+    manifest = Manifest.build(specs, {}, 3, {"table": 3})
+    assert [[(one.name, one.start, one.shape) for one in manifest.slices(number)] for number in range(3)] == [
+        [("a", 0, (40,)), ("table[0::3]", 40, (3, 2))],
+        [("table[1::3]", 0, (2, 2))],
+        [("table[2::3]", 0, (2, 2))],
+    ]
+    assert [one.num_values for one in manifest.fragments] == [46, 4, 4]
+    assert '["table",[7,2],"float32","parameter",[0,1,2],""]' in manifest.to_text()
+    assert Manifest.from_text(manifest.to_text()) == manifest
+    assert manifest.mismatch(specs, {}) is None
+    other = Manifest.build(specs, {}, 3, {"table": 2})
+    assert manifest.difference(other) == "tensor 'table' is in fragment [0, 1, 2] here and [1, 2] in the other"
+
+
+@pytest.mark.parametrize("placement", [[], [0], [1, 0], [0, 0], [0, True], [0, [1]], [0, 2], [0, 1, 2], [0, 10**9]])
+def test_invalid_stripes_are_refused(placement: list[Any]) -> None:
+    data = Manifest.build([parameter("table", 2, 2)], {}, 2, {"table": 2}).to_dict()
+    data["tensors"][0][4] = placement
+    with pytest.raises(MessageError):
+        Manifest.from_dict(data)
+
+
 def test_the_manifest_is_plain_python() -> None:
     check = "import sys, isles.proto.run.manifest; sys.exit(bool({'torch', 'numpy', 'zmq'} & sys.modules.keys()))"
     assert subprocess.run([sys.executable, "-c", check], check=False, timeout=WAIT_SECONDS).returncode == 0

@@ -10,7 +10,8 @@ from isles.proto.codec.torch_codec import decode
 from isles.proto.errors import NonFiniteError, PayloadError
 from isles.proto.run.decay import unpack_decay
 from isles.workers.learner.tensors import slots, windows
-from support.rounds import Worker, make_model
+from isles.workers.learner.tensors.slots import rows_of
+from support.rounds import STRIPES, Worker, make_model
 
 RULES = [
     {"apply_rule": "rebase"},
@@ -68,7 +69,10 @@ def act_at_random(host, other, num_actions=120):
             other.own.place()
 
 
-@pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["apply_rule"])
+STRIPED = pytest.param({"stripes": STRIPES}, id="stripes")
+
+
+@pytest.mark.parametrize("rule", [*RULES, STRIPED], ids=lambda rule: rule["apply_rule"])
 def test_any_order_of_events_gives_the_weights_and_deltas_of_the_host(rule, device):
     host, other = Worker(make_model("cpu"), **rule), Worker(make_model(device), has_room=False, **rule)
     for fragment in act_at_random(host, other):
@@ -80,7 +84,7 @@ def test_any_order_of_events_gives_the_weights_and_deltas_of_the_host(rule, devi
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-@pytest.mark.parametrize("rule", RULES[:3], ids=lambda rule: rule["apply_rule"])
+@pytest.mark.parametrize("rule", [*RULES[:3], STRIPED], ids=lambda rule: rule["apply_rule"])
 def test_16_bit_weights_lose_no_update_to_rounding(rule, has_room, device):
     host, other = Worker(make_model("cpu", MIXED), **rule), Worker(make_model(device, MIXED), has_room, **rule)
     for worker in (host, other):
@@ -92,8 +96,9 @@ def test_16_bit_weights_lose_no_update_to_rounding(rule, has_room, device):
             worker.deltas.follow(0, is_own=True)
     exact = other.flat.gather(0)
     torch.testing.assert_close(exact, host.flat.gather(0), rtol=0, atol=1e-5)
-    for parameter, values in zip(other.flat.parameters(0), other.flat.views(0, exact).parts, strict=True):
-        torch.testing.assert_close(parameter.cpu(), values.to(parameter.dtype))
+    places, views = other.flat.places(0), other.flat.views(0, exact).parts
+    for parameter, place, values in zip(other.flat.parameters(0), places, views, strict=True):
+        torch.testing.assert_close(rows_of(place, parameter.cpu()), values.to(parameter.dtype))
 
 
 @pytest.mark.parametrize("has_room", [True, False])
