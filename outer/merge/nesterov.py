@@ -26,7 +26,13 @@ from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
 from isles.proto.messages import MergeRecord
 from isles.proto.rules.automatic import WHITENED
-from isles.proto.run.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS, HALF_RESIDUAL, WIDE_WHITENING
+from isles.proto.run.features import (
+    ADAPTIVE_WHITENING,
+    FIXED_ORDER_SUMS,
+    HALF_RESIDUAL,
+    PERSISTENT_MEAN,
+    WIDE_WHITENING,
+)
 from isles.proto.run.manifest import TensorSlice, codecs_of
 from isles.proto.run.record import SyncSettings
 
@@ -100,8 +106,15 @@ def outer_gradient(
         if recipe.merge_rule == WHITENED:
             whiten(merged, slices, state.momentum)
     elif recipe.merge_rule == WHITENED:
-        is_wide = WIDE_WHITENING in recipe.features
-        whiten_adaptively(merged, slices, state.momentum, agreements, has_wide_rule=is_wide, adapt_bands=adapt_bands)
+        whiten_adaptively(
+            merged,
+            slices,
+            state.momentum,
+            agreements,
+            has_wide_rule=WIDE_WHITENING in recipe.features,
+            adds_mean=PERSISTENT_MEAN in recipe.features,
+            adapt_bands=adapt_bands,
+        )
     elif recipe.merge_rule == "rda" and recipe.learning_rate and recipe.momentum:  # buffers have no momentum
         limit_lengthening(merged, slices, agreements, recipe.learning_rate, recipe.momentum)
     return merged

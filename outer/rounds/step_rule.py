@@ -16,7 +16,7 @@ from isles.outer.rounds.outer_step import RunFacts, outer_step
 from isles.outer.weights import median_of_known
 from isles.proto.messages import MergeRecord
 from isles.proto.rules.automatic import ROUNDS_MIN, WHITENED, WHITENING_COST
-from isles.proto.run.features import AUTO_INTERVAL, HALF_RESIDUAL, STEP_SCALING
+from isles.proto.run.features import AUTO_INTERVAL, HALF_RESIDUAL, PERSISTENT_MEAN, STEP_SCALING
 from isles.proto.run.ids import ContributionId
 
 MOSTLY_ONE: Final = 1.5
@@ -59,6 +59,8 @@ class OuterStepRule:
         step, factor = outer_step(facts, gain), round(facts.applied(gain) / facts.applied(facts.first_gain), 3)
         # Dropping part of the residual would shorten a step that is short, and that a boost cannot lengthen enough.
         is_short = facts.first_gain < GAIN_USUAL or (gain > GAIN_USUAL and facts.fleet.step_scale > 1)
+        # The added mean lengthens the step, which one learner that repeats a direction must not be able to cause.
+        omitted = {HALF_RESIDUAL: is_short, PERSISTENT_MEAN: self.run.sync.bounded_influence}
         return recipe.changed(
             merge_rule=step.merge_rule,
             learning_rate=step.rate,
@@ -66,7 +68,7 @@ class OuterStepRule:
             gain=known,
             brake=min(1.0, factor),
             boost=max(1.0, factor),
-            features=tuple(one for one in recipe.features if one != HALF_RESIDUAL or not is_short),
+            features=tuple(one for one in recipe.features if not omitted.get(one)),
         )
 
     def facts(self, interval: int, features: Collection[str]) -> RunFacts:

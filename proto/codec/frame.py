@@ -191,7 +191,7 @@ def split_section(payload: Buffer) -> tuple[memoryview | None, memoryview]:
 def unpack_section(frame: memoryview, *, bytes_max: int) -> bytes:
     """Decompress the frame from `split_section`. Raises PayloadError."""
     try:
-        _check_frame(frame, size := zstandard.frame_content_size(frame))
+        _check_frame(frame, size := zstandard.get_frame_parameters(frame).content_size)
         if size > bytes_max:
             raise refusal(f"its factors have {size} bytes, {bytes_max} is the limit")
         return zstandard.ZstdDecompressor(max_window_size=WINDOW_BYTES_MAX).decompress(frame, allow_extra_data=False)

@@ -13,6 +13,8 @@ from isles.proto.codec.factors import EXPONENT_MAX, EXPONENT_MIN, MATRIX_VALUES_
 VALUES_PER_INTEGER: Final = 16
 """Values of a matrix for each integer of its factors. These then take about 0.2 bits per value."""
 BITS_PER_INTEGER: Final = 3.5
+WORTH: Final = 7.0
+"""A direction repays its bits above this multiple of the rest's variance, per integer. Noise reaches at most 2."""
 LEVEL: Final = 4.0
 """Root mean square of the first direction's integers in the longer factor. The shorter one can afford more."""
 LEVEL_MAX: Final = 24.0
@@ -27,6 +29,10 @@ class DeviceFactors(NamedTuple):
 
     def on_host(self, start: int) -> Factors:
         return Factors(start, self.left.numpy(), self.right.numpy(), int(self.exponent))
+
+    def bits(self) -> Tensor:
+        """Estimate their compressed size."""
+        return self.right.any(1).sum() * (BITS_PER_INTEGER * (len(self.left) + self.right.shape[1]))
 
     def product(self) -> Tensor:
         """Return the matrix that they stand for. It is exact even where torch multiplies in TF32 or bfloat16."""
@@ -48,16 +54,12 @@ def choose_rank(rows: int, columns: int) -> int:
     return min(RANK_MAX, round(rows * columns / (rows + columns) / VALUES_PER_INTEGER))
 
 
-def factor_bits(rows: int, columns: int) -> float:
-    """Return the usual size of such a matrix's factors, after compression."""
-    return BITS_PER_INTEGER * choose_rank(rows, columns) * (rows + columns)
-
-
 def find_factors(matrix: Tensor, is_wanted: Tensor) -> DeviceFactors:
     """Find a float32 matrix's leading directions by one subspace iteration from a few of its rows.
 
-    Both factors get the square root of each singular value, so a weak direction takes few bits. A row or column of
-    zeros stays zero. The factors are zero unless the scalar `is_wanted` is true, and the matrix is finite and moderate.
+    Both factors get the square root of each singular value, so a weak direction takes few bits, and one that would not
+    repay them is zero. A row or column of zeros stays zero. The factors are zero unless the scalar `is_wanted` is true,
+    and the matrix is finite and moderate.
     """
     (rows, columns), rank = matrix.shape, choose_rank(*matrix.shape)
     with torch.autocast(matrix.device.type, enabled=False):
@@ -65,15 +67,17 @@ def find_factors(matrix: Tensor, is_wanted: Tensor) -> DeviceFactors:
         sample = _bounded(matrix[:: rows // rank][:rank].T).add_(noise.view(-1, rank), alpha=0.01)  # they may be zero
         right = torch.linalg.qr(matrix.T @ _bounded(matrix @ sample)).Q
         left = matrix @ right
-    peak = torch.linalg.vector_norm(left, torch.inf)
+    peak = left.abs().amax()
     lengths = torch.linalg.vector_norm(left.div_(peak), dim=0)
-    longest = lengths.amax()
+    longest, squares = lengths.amax(), lengths.square()
+    rest = torch.linalg.vector_norm(matrix).div_(peak).square_() - squares.sum()
+    is_worth = squares > rest * (WORTH * (rows + columns) / (rows * columns))
 
     left_norm, right_norm = (_integer_norm(size, max(rows, columns)) for size in (rows, columns))
     wanted = (peak * longest / (left_norm * right_norm)).log2()
     exponent = wanted.round()
     is_valid = is_wanted & (exponent >= EXPONENT_MIN) & (exponent <= EXPONENT_MAX)
-    shares = (lengths / longest * (wanted - exponent).exp2()).sqrt() * is_valid
+    shares = (lengths / longest * (wanted - exponent).exp2()).sqrt() * (is_worth & is_valid)
     left, right = left.mul_(shares / lengths * left_norm), right * (shares * right_norm)
     return DeviceFactors(_integers(left), _integers(right.T), _integers((exponent * is_valid).reshape(1)))
 
@@ -84,7 +88,7 @@ def _integer_norm(size: int, longer_size: int) -> float:
 
 def _bounded(thin: Tensor) -> Tensor:
     """Scale to a peak of 1, so that the next product neither overflows nor vanishes."""
-    return thin / torch.linalg.vector_norm(thin, torch.inf).clamp_min(torch.finfo(torch.float32).tiny)
+    return thin.div(thin.abs().amax().clamp_min(torch.finfo(torch.float32).tiny))
 
 
 def _integers(values: Tensor) -> Tensor:

@@ -18,7 +18,7 @@ def test_factors_cross_in_int8_and_never_wait(emulator):
     table, size = Table("cuda", has_room=True), math.prod(SHAPE)
     table.round()
     worker = table.worker
-    worker.train()
+    table.weight.add_(table.dominant.cuda() + table.draw(*SHAPE).cuda())
     with emulator.counting() as counts:
         taken = worker.take(0)
         payload = worker.encode(taken).payload

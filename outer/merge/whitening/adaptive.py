@@ -5,10 +5,15 @@ deltas' directions: 1 if they are equal, and about 1 / sqrt(M) if they are unrel
 
 Under the rule `whitened`, each tile G of a matrix becomes
 
-    strength * whitened(G) + (1 - strength) * agreement * G
+    strength * whitened(G) + max(1 - strength, persistence) * agreement * G
 
 Whitening adds a component that is orthogonal to G. If that is noise or overshoots, the learners undo it in the next
 round, and it then opposes the outer momentum. The strength falls with that correlation, which leaves the plain mean.
+
+Whitening also shrinks the dominant directions. That slows a run which still has far to go in them, as at its start.
+G then points along the momentum, round after round. With the feature `persistent-mean`, the persistence rises with
+that cosine, and brings the mean back. Without the feature it is 0.
+
 Vectors always get the mean, for which every automatic outer step is stable. With the feature `wide-whitening`, that
 module supplies the tiles and whitened(G) of a wide matrix.
 
@@ -35,6 +40,11 @@ from isles.proto.run.manifest import TensorSlice
 CORRELATION_OFF: Final = -0.35
 CORRELATION_FULL: Final = -0.15
 """The strength rises from 0 to 1 between these. A GPT is near 0, and a regression of low rank near -0.35."""
+ALIGNMENT_OFF: Final = 0.7
+ALIGNMENT_FULL: Final = 1.0
+"""The persistence rises from 0 to PERSISTENCE_MAX between these. A tuned GPT is below 0.6, and near 1 in its first steps."""
+PERSISTENCE_MAX: Final = 0.5
+"""With the usual gain of 2, the mean then counts once. All of it overshot at the start of a tuned run."""
 SAMPLE_ROWS: Final = 1024
 """Rows of a tile from which the correlation is measured, or fewer of a wide tile. All rows would double the cost."""
 SINE_SQUARED_MIN: Final = 1e-6
@@ -47,11 +57,12 @@ class GradientView(NamedTuple):
     values: Vector
     momentum: Vector | None
     agreement: float
+    adds_mean: bool = False
 
     def split(self, views_of: Callable[[Vector], Iterable[Vector]]) -> list[GradientView]:
         views = list(views_of(self.values))
         pasts = [None] * len(views) if self.momentum is None else list(views_of(self.momentum))
-        return [GradientView(view, past, self.agreement) for view, past in zip(views, pasts, strict=True)]
+        return [self._replace(values=view, momentum=past) for view, past in zip(views, pasts, strict=True)]
 
 
 AdaptBands = Callable[[Sequence[GradientView], int], None]
@@ -65,11 +76,13 @@ def whiten_adaptively(
     agreements: Mapping[int, float],
     *,
     has_wide_rule: bool = False,
+    adds_mean: bool = False,
     adapt_bands: AdaptBands | None = None,
 ) -> None:
     """Apply the rule `whitened` in place to the [n] float32 result of `rda`. `agreements` are by tensor offset.
 
-    `has_wide_rule` is the feature `wide-whitening`. `adapt_bands` is a faster way to compute that rule.
+    `has_wide_rule` is the feature `wide-whitening`, and `adapt_bands` a faster way to compute that rule. `adds_mean` is
+    the feature `persistent-mean`.
     """
     tiles: list[GradientView] = []
     bands: list[GradientView] = []
@@ -77,13 +90,14 @@ def whiten_adaptively(
         matrices, agreement = list(tall_matrices(gradient, tensor)), agreements[tensor.start]
         pasts = [None] * len(matrices) if momentum is None else list(tall_matrices(momentum, tensor))
         for matrix, past in zip(matrices, pasts, strict=True):
+            view = GradientView(matrix, past, agreement, adds_mean)
             if has_wide_rule and is_wide(matrix):
-                bands += GradientView(matrix, past, agreement).split(bands_of)
+                bands += view.split(bands_of)
             else:
-                tiles += GradientView(matrix, past, agreement).split(tiles_of)
+                tiles += view.split(tiles_of)
         if not matrices:
             gradient[tensor.start : tensor.stop] *= np.float32(agreement)
-    run_tiles([partial(_adapt_tile, *tile) for tile in tiles], gradient.size)
+    run_tiles([partial(_adapt_tile, tile) for tile in tiles], gradient.size)
     if bands:
         (adapt_bands or _adapt_bands)(bands, gradient.size)
 
@@ -102,10 +116,10 @@ def limit_lengthening(
             gradient[one.start : one.stop] *= np.float32(bearable / needed)
 
 
-def _adapt_tile(tile: Vector, momentum: Vector | None, agreement: float) -> None:
-    plain = tile.copy(order="K")
+def _adapt_tile(view: GradientView) -> None:
+    tile, plain = view.values, view.values.copy(order="K")
     whiten_tile(tile, plain)  # a weight that no learner moved gets no share
-    _weaken(tile, GradientView(plain, momentum, agreement), math.ceil(len(tile) / SAMPLE_ROWS))
+    _blend(tile, view._replace(values=plain), math.ceil(len(tile) / SAMPLE_ROWS))
 
 
 def _adapt_bands(bands: Sequence[GradientView], num_values: int) -> None:
@@ -122,9 +136,9 @@ def _adapt_bands(bands: Sequence[GradientView], num_values: int) -> None:
 
 def _adapt_wide_tile(band: GradientView, levelling: Levelling, columns: slice) -> None:
     [tile] = band.split(lambda matrix: [matrix[:, columns]])
-    white = whiten_levelled(tile.values, levelling, columns)
-    _weaken(white, tile, wide_sample_stride(white))
-    tile.values[:] = white
+    if (white := whiten_levelled(tile.values, levelling, columns)) is not None:
+        _blend(white, tile, wide_sample_stride(white))
+        tile.values[:] = white
 
 
 def wide_sample_stride(tile: Vector) -> int:
@@ -132,21 +146,37 @@ def wide_sample_stride(tile: Vector) -> int:
     return math.ceil(len(tile) / max(1, SAMPLE_ROWS * TILE_COLUMNS // int(tile.shape[1])))
 
 
-def _weaken(white: Vector, plain: GradientView, stride: int) -> None:
-    """Move a whitened tile toward the plain mean, in place, as far as the momentum opposes the whitening."""
+def _blend(white: Vector, plain: GradientView, stride: int) -> None:
+    """Combine a whitened tile with the plain mean, in place, by what the momentum shows."""
     if plain.momentum is None:
         return
     with np.errstate(over="ignore", invalid="ignore"):  # the outer step reports non-finite values
         x, y, z = (np.array(one[::stride], np.float64, order="C") for one in (white, plain.momentum, plain.values))
-        strength = strength_of(_dot(x, x), _dot(y, y), _dot(z, z), _dot(x, y), _dot(x, z), _dot(y, z))
-        if strength < 1:
-            white[:] = white * np.float32(strength) + plain.values * np.float32((1 - strength) * plain.agreement)
+        products = _dot(x, x), _dot(y, y), _dot(z, z), _dot(x, y), _dot(x, z), _dot(y, z)
+        strength, share = shares_of(products, adds_mean=plain.adds_mean)
+        if share:
+            white[:] = white * np.float32(strength) + plain.values * np.float32(share * plain.agreement)
 
 
-def strength_of(*products: float) -> float:
-    """Return the strength, given the inner products of x, the whitened tile, y, the momentum, and z, the plain tile."""
-    correlation = _partial_correlation(*products)
-    return min(1.0, max(0.0, (correlation - CORRELATION_OFF) / (CORRELATION_FULL - CORRELATION_OFF)))
+def shares_of(products: Sequence[float], *, adds_mean: bool) -> tuple[float, float]:
+    """Return the strength and the plain mean's share.
+
+    `products` are xx, yy, zz, xy, xz and yz for x, the whitened tile, y, the momentum, and z, the plain tile.
+    """
+    strength = _ramp(_partial_correlation(*products), CORRELATION_OFF, CORRELATION_FULL)
+    persistence = _ramp(_alignment(*products), ALIGNMENT_OFF, ALIGNMENT_FULL) if adds_mean else 0.0
+    return strength, max(1 - strength, PERSISTENCE_MAX * persistence)
+
+
+def _ramp(value: float, off: float, full: float) -> float:
+    return min(1.0, max(0.0, (value - off) / (full - off)))
+
+
+def _alignment(xx: float, yy: float, _zz: float, _xy: float, xz: float, yz: float) -> float:
+    """Return cos(y, z) / cos(x, z), which is 1 if the momentum is made of whitened tiles that all equal this one."""
+    if not all(0 < one < math.inf for one in (xx, yy, xz)):
+        return 0.0
+    return yz / xz * math.sqrt(xx / yy)
 
 
 def _partial_correlation(xx: float, yy: float, zz: float, xy: float, xz: float, yz: float) -> float:

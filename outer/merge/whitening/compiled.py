@@ -16,7 +16,7 @@ import numpy as np
 
 from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.merge.whitening import kernels, wide
-from isles.outer.merge.whitening.adaptive import GradientView, strength_of, wide_sample_stride
+from isles.outer.merge.whitening.adaptive import GradientView, shares_of, wide_sample_stride
 from isles.outer.merge.whitening.tiles import run_tiles
 from isles.proto.codec.chunks import Vector
 
@@ -56,7 +56,7 @@ class _Band:
     """Describes a band, which may be a transposed view, to the kernels."""
 
     def __init__(self, view: GradientView) -> None:
-        self._values, momentum, self._agreement = view
+        self._values, momentum, self._agreement, self._adds_mean = view
         self.columns = wide.tile_columns(self._values)
         self.largest_tile = self._values[:, self.columns[-1]].size
         self._rows = _edges(wide.even_spans(len(self._values), wide.BLOCK_ROWS))
@@ -68,14 +68,15 @@ class _Band:
         return kernels.find_levelling(self._band, self._rows, _edges(self.columns), signs, store)
 
     def adapt_tile(self, levelling: kernels.Levelling, columns: slice, workspace: Vector) -> None:
-        """Compute `wide.whiten_levelled` and the weakening that follows it."""
-        tile, strength = (self._band, self._rows, columns.start, columns.stop, workspace), 1.0
+        """Compute `wide.whiten_levelled` and the blend that follows it."""
+        tile, strength, share = (self._band, self._rows, columns.start, columns.stop, workspace), 1.0, 0.0
         if not (scale := kernels.whiten_levelled(*tile, levelling)):
-            return  # the tile is parallel to itself, so it is not weakened either
+            return  # `wide` leaves such a tile as it is
         if self._momentum is not None:
             stride = wide_sample_stride(self._values[:, columns])
-            strength = strength_of(*kernels.inner_products(*tile, np.float32(scale), self._momentum, stride).tolist())
-        kernels.scatter(*tile, np.float32(scale), strength, self._agreement)
+            products = kernels.inner_products(*tile, np.float32(scale), self._momentum, stride).tolist()
+            strength, share = shares_of(products, adds_mean=self._adds_mean)
+        kernels.scatter(*tile, np.float32(scale), strength, share, self._agreement)
 
 
 def _edges(spans: Sequence[slice]) -> kernels.Edges:

@@ -357,7 +357,7 @@ def whiten_levelled(band: Band, rows: Edges, first: int, last: int, white: Vecto
 def inner_products(
     band: Band, rows: Edges, first: int, last: int, white: Vector, scale: float32, momentum: Vector, stride: int
 ) -> Matrix:
-    """Return the six products of `strength_of` over every `stride`th row. `momentum` is stored like the band."""
+    """Return the six products of `shares_of` over every `stride`th row. `momentum` is stored like the band."""
     (_, pitch, is_transposed), width, sums = band, last - first, np.zeros((last - first, 6))
     for row in range(len(rows) - 1):
         top = rows[row]
@@ -381,17 +381,25 @@ def inner_products(
     return sums[0, :]
 
 
-@kernel(*_TILE, types.float32, types.float64, types.float64)
+@kernel(*_TILE, types.float32, types.float64, types.float64, types.float64)
 def scatter(
-    band: Band, rows: Edges, first: int, last: int, white: Vector, scale: float32, strength: float, agreement: float
+    band: Band,
+    rows: Edges,
+    first: int,
+    last: int,
+    white: Vector,
+    scale: float32,
+    strength: float,
+    share: float,
+    agreement: float,
 ) -> None:
-    """Write white * scale over a tile, or blend the two if the strength is below 1."""
-    white_share, plain_share, width = float32(strength), float32((1 - strength) * agreement), last - first
+    """Write white * scale over a tile, or blend the two if the tile has a share."""
+    white_share, plain_share, width = float32(strength), float32(share * agreement), last - first
     for row in range(len(rows) - 1):
         block = _block(white[rows[row] * width :], rows[row + 1] - rows[row], width, band[2])
         for number in range(len(block)):
             values, out = block[number], _row(band, rows[row], first, number, block.shape[1])
-            if strength < 1:
+            if share:
                 for i in range(values.size):
                     out[i] = values[i] * scale * white_share + out[i] * plain_share
             else:

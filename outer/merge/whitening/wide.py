@@ -106,8 +106,8 @@ def find_levelling(band: Vector) -> Levelling | None:
     return Levelling([left_factor(change[span], CORRECTION_LEVEL_MAX) for span in rows], right.T, norm)
 
 
-def whiten_levelled(tile: Vector, levelling: Levelling, columns: slice) -> Vector:
-    """Return a band's tile levelled and whitened, with the same norm and zeros."""
+def whiten_levelled(tile: Vector, levelling: Levelling, columns: slice) -> Vector | None:
+    """Return a band's tile levelled and whitened, with the same norm and zeros, or None if it vanishes."""
     rows = even_spans(len(tile), BLOCK_ROWS)
     right = right_factor(levelling.right[:, columns], CORRECTION_LEVEL_MAX)
     white, blocks, squares = np.empty_like(tile), [], 0.0
@@ -128,7 +128,7 @@ def whiten_levelled(tile: Vector, levelling: Levelling, columns: slice) -> Vecto
         white_squares += squares_of(block)
         np.add(block, 0, out=white[span])  # the sign of a zero depends on the order of a sum
     if not squares or not white_squares:
-        return tile.copy(order="K")
+        return None
     white *= np.float32(levelling.norm * math.sqrt(squares / white_squares))
     return white
 

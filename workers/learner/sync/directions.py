@@ -18,7 +18,7 @@ from isles.proto.codec.factors import with_factors
 from isles.proto.codec.frame import Encoded
 from isles.proto.codec.registry import packed_codec
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.codec.torch_factors import DeviceFactors, choose_rank, factor_bits, find_factors
+from isles.proto.codec.torch_factors import DeviceFactors, choose_rank, find_factors
 from isles.proto.codec.torch_levels import compress, quantise
 from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.devices.uploads import upload
@@ -126,14 +126,12 @@ class Directions:
         """
         if not (self.matrices and sends_factors(codec_name)):
             return [], 1.0
-        found, bits = [], torch.zeros((), dtype=torch.float32, device=self._device)
+        found = []
         for matrix, is_masked, zeros in zip(self.matrices, self._is_masked, self._zeros, strict=True):
             values = matrix.in_window(delta)
-            is_wanted = ~(is_masked | zeros.masked(values))
-            found.append(find_factors(values, is_wanted))
+            found.append(find_factors(values, ~(is_masked | zeros.masked(values))))
             found[-1].subtract_from(values)
-            bits.add_(is_wanted, alpha=factor_bits(*matrix.shape) / self._size)
-        return found, bits.exp2_()
+        return found, torch.stack([one.bits() for one in found]).sum().div_(self._size).exp2_()
 
     def encode(self, codec_name: str, theta: Vector, anchor: Vector, residual: Vector | None) -> Encoded:
         """Encode like `encode_contribution`, for a window that is a whole fragment on the host."""
