@@ -30,7 +30,7 @@ from isles.ops.format import bytes_text
 from isles.proto.config.loader import FORMER_KEYS
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import UsageError
-from isles.proto.observability.printed_errors import find_error, read_last_lines
+from isles.proto.observability.printed_errors import last_words, read_last_lines
 from isles.proto.observability.rotation import part_numbers
 from isles.proto.runtime import atomic_files
 from isles.proto.runtime.advice import advised
@@ -345,9 +345,8 @@ class RunFolder:
         return summary
 
     def last_output(self, process: str) -> str:
-        """Return the error that a process printed, or else its last line, or else an empty string."""
-        lines = read_last_lines(self.errors(process))
-        return find_error(lines) or (lines[-1].strip() if lines else "")
+        """Return the last words that a process printed, if any."""
+        return last_words(read_last_lines(self.errors(process)))
 
     def tidy(self) -> None:
         """Delete empty `.err` files."""

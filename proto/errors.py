@@ -33,6 +33,7 @@ and exit with the class's `exit_code`.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from typing import Final
 
@@ -84,11 +85,13 @@ class SameBatchesError(UsageError):
 class ScriptError(UsageError):
     """A script does something that would make the run's result wrong. It fails the run, even after the budget."""
 
+    def __init__(self, *arguments: object) -> None:
+        super().__init__(*arguments)
+        sys.audit("isles.ScriptError", self)  # a launcher learns of it even if the script catches it
+
 
 class SplitError(UsageError):
     """The processes of a custom task divide its data differently into training and validation rows."""
-
-    problem = "The task splits its data differently in each process"
 
 
 class StoreLockedError(UsageError):

@@ -34,6 +34,7 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
+from isles.proto.observability.exit_error import rank_field
 from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.runtime.exit_collection import skip_last_collection
@@ -198,13 +199,13 @@ def _run(process: _Process, config: Config) -> int:
     try:
         code = process.serve(config, logger, should_stop)
     except IslesError as error:
-        logger.error("process.failed", error=type(error).__name__, text=str(error))
+        logger.error("process.failed", error=type(error).__name__, text=str(error), **rank_field())
         raise
     except Exception as error:
         if (missing := missing_library(error)) is not None:
-            logger.error("process.failed", error=type(missing).__name__, text=str(missing))
+            logger.error("process.failed", error=type(missing).__name__, text=str(missing), **rank_field())
             raise missing from error
-        logger.error("process.failed", error=type(error).__name__, text=str(error), exc_info=error)
+        logger.error("process.failed", error=type(error).__name__, text=str(error), exc_info=error, **rank_field())
         error.is_logged = True  # type: ignore[attr-defined]
         raise
     logger.info("process.stopped", reason="stopped by a signal" if should_stop.is_set() else "done", code=code)

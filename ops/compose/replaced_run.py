@@ -23,7 +23,7 @@ from isles.ops.run_dir import atomic_write
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import UsageError
 from isles.proto.messages import LOSS_METRIC
-from isles.proto.observability.printed_errors import find_error
+from isles.proto.observability.printed_errors import last_words
 from isles.workers.trainer.tasks.base import BUILT_IN
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.saved_models import saved_round
@@ -84,4 +84,4 @@ def _export(store: Path, folder: ResultFolder, given: Mapping[str, str]) -> None
     variables = child_environment(1) | {variable_name(key): value for key, value in given.items()}
     done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=EXPORT_SECONDS, check=False)
     if done.returncode:
-        raise UsageError(find_error(done.stderr.splitlines()) or f"The export ended with code {done.returncode}")
+        raise UsageError(last_words(done.stderr.splitlines()) or f"The export ended with code {done.returncode}")

@@ -19,9 +19,10 @@ from typing import TYPE_CHECKING, Final
 from isles.ops.exit_codes import RESTARTS
 from isles.ops.processes.child import describe_exit
 from isles.ops.processes.child_process import ChildProcess
+from isles.ops.processes.error_events import ErrorReader, ProcessError, has_own_error
 from isles.ops.run_dir import RunFolder
-from isles.proto.errors import OutOfMemoryError, RestartError, UnreachableError
-from isles.proto.observability.printed_errors import ERROR_PREFIX
+from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError, UnreachableError
+from isles.proto.observability.logs import make_logger
 from isles.workers.learner.settings import RANK_VARIABLE
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ class RankProcesses:
     def __init__(self, name: str, size: int, start: StartRank, folder: RunFolder, first_local_rank: int = 0) -> None:
         self._folder = folder
         self._names = [name, *(f"{name}.rank{rank}" for rank in range(1, size))]
+        self._errors = ErrorReader(folder, name)
         self._ranks: list[ChildProcess] = []
         self._failures: dict[int, int] = {}
         """Rank -> exit code, in order of exit, without the ranks that were killed because of them."""
@@ -95,12 +97,15 @@ class RankProcesses:
         return self._code
 
     def _report_failure(self) -> int:
-        """Choose the exit code, and end the worker's output with the error of that rank."""
+        """Choose the exit code, and log the error of that rank as the worker's."""
         rank, code = max(self._failures.items(), key=lambda failure: _specificity(failure[1]))
-        if rank:
-            output = self._folder.last_output(self._names[rank]) if code > 0 else ""
-            with suppress(OSError), self._folder.errors(self._names[0]).open("a", encoding="utf-8") as file:
-                file.write(f"{ERROR_PREFIX}rank {rank}: {output or describe_exit(code)}\n")
+        name, error = self._names[0], ProcessError()
+        if has_own_error(code):
+            error = self._errors.events().of_rank(rank) or ProcessError(self._folder.last_output(self._names[rank]))
+        text = f"rank {rank}: {error.text or describe_exit(code)}" if rank else error.text
+        with suppress(ConfigError):  # the disk may be full
+            logger = make_logger("worker", name, file=self._folder.log(name))
+            logger.error("process.failed", error=error.kind, text=text, rank=rank, is_cause=True)
         return code
 
     def terminate(self) -> None:

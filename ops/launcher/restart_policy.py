@@ -62,7 +62,9 @@ class ChildExited:
     child: str
     code: int
     message: str = ""
-    """The last line of its output."""
+    """The error that it logged, or else its last words."""
+    kind: str = ""
+    """The class of that error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,7 +290,7 @@ class RestartPolicy:
         instructions: list[Instruction] = []
         match event:
             case ChildExited():
-                self._handle_exit(self.children[event.child], event.code, event.message, now)
+                self._handle_exit(self.children[event.child], event, now)
             case Busy():
                 self._handle_busy(self.children[event.child], event.has_grown, now)
             case Observed():
@@ -342,22 +344,23 @@ class RestartPolicy:
         if self._progressed_at <= self._reconnect_deadline:
             self._progressed_at = now
 
-    def _handle_exit(self, child: Child, code: int, message: str, now: float) -> None:
-        child.is_running, child.ended_at, child.last_code = False, now, code
-        child.killed_at = None
+    def _handle_exit(self, child: Child, event: ChildExited, now: float) -> None:
+        code = event.code
+        child.is_running, child.ended_at, child.killed_at = False, now, None
+        child.last_code, child.last_error = code, event.message
         if self._is_stopping(child) or child.host == "removed":
             child.is_done = True
             if self.status == "finished" and code not in (0, TERMINATED):
                 if child.role == "evaluator":
                     child.failure = f"{child.name} failed in the last validation ({describe_exit(code)})"
-                child.fail_if_refused(message)  # by a worker's last check, or an evaluator that has just built the task
+                child.fail_if_refused(event.kind)  # in a worker's last check, or an evaluator's first
         elif code == 0 and child.role in DISPENSABLE:
             # A worker that is asked to leave also exits with 0. The run's progress decides whether it restarts.
             child.is_done = True
         elif code == RestartError.exit_code and child.role == "worker" and not self.has_script:
             child.restart_at = now
         else:
-            child.plan_restart(code, message, now)
+            child.plan_restart(code, event.message, now, kind=event.kind)
 
     def _restart(self, child: Child, now: float) -> list[Instruction]:
         child.num_restarts += child.has_started

@@ -44,6 +44,7 @@ from isles.ops.monitor.view import Finding
 from isles.ops.processes.activities import FIRST, SCRIPT, activity_after
 from isles.ops.processes.child import describe_exit
 from isles.ops.processes.child_process import ChildProcess, hash_seed_variable
+from isles.ops.processes.error_events import ErrorReader, ProcessError, has_own_error
 from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import Phase, RunFolder, State
 from isles.ops.terminal.faults import FaultSource, NoFaults
@@ -182,6 +183,7 @@ class Supervisor:
         self._signals = signals
         self._hosts = hosts
         self._running: dict[str, Worker] = {}
+        self._errors: dict[str, ErrorReader] = {}
         self._activity = ActivityMonitor()
         self._is_script_checked = False
         self._end: End | None = None
@@ -308,9 +310,10 @@ class Supervisor:
             if code is not None:
                 process = self._running.pop(name)
                 process.close()
-                message = self._folder.last_output(name) if code > 0 else ""
-                is_lost = isinstance(process, RemoteWorker) and process.is_lost
-                events.append(ChildExited(name, code, LOST if is_lost else message))
+                error = self._errors[name].error() if has_own_error(code) else ProcessError()
+                if isinstance(process, RemoteWorker) and process.is_lost:
+                    error = ProcessError(LOST)
+                events.append(ChildExited(name, code, error.text, error.kind))
         return events
 
     # ----------------------------------------------------------------------------------------------------- instructions
@@ -340,6 +343,7 @@ class Supervisor:
 
     def _start(self, child: str) -> None:
         processes = self._processes
+        self._errors[child] = ErrorReader(self._folder, child)
         if self._hosts is not None and child not in processes.commands:
             self._running[child] = self._hosts.start(child)
             self._logger.info("child.started", child=child, pid=None)
@@ -388,10 +392,10 @@ class Supervisor:
             self._write_phase(Phase("script ended", text))
 
     def _with_culprit(self, text: str) -> str:
-        """Add the last words and the log of the child that failed the run, if any."""
+        """Add the error and the log of the child that failed the run, if any."""
         if not (culprit := self._policy.culprit):
             return text
-        folder, output = self._folder, self._folder.last_output(culprit)
+        folder, output = self._folder, self._policy.children[culprit].last_error
         log = folder.errors(culprit) if self._processes.script else folder.log(culprit)  # a script prints its errors
         return text + (f": {output}" if output else "") + f" (more in {log})"
 
@@ -400,9 +404,8 @@ class Supervisor:
         for name, child in self._policy.children.items():
             if child.failure and name not in self._failed and self._policy.status in (None, "finished"):
                 self._failed.add(name)
-                message = self._folder.last_output(name) if (child.last_code or 0) > 0 else ""
                 log = self._folder.errors(name) if self._processes.script else self._folder.log(name)
-                text = failure_text(child, message, log)
+                text = failure_text(child, child.last_error, log)
                 self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
                 self._view.failures.append(text)
                 self._follower.events.send_alerts([Finding("child.abandoned", "warning", text, subjects=(name,))])
@@ -421,7 +424,7 @@ class Supervisor:
             return []
         policy = self._policy
         culprit = policy.children.get(policy.culprit)
-        remedy = host_remedy(culprit, self._folder.last_output(culprit.name)) if culprit else ""
+        remedy = host_remedy(culprit, culprit.last_error) if culprit else ""
         return [*self._hosts.warnings(policy.children, policy.text), *filter(None, [remedy])]
 
     def _note_warnings(self) -> None:

@@ -48,6 +48,7 @@ from isles.ops.monitor.log_file import LogFile
 from isles.ops.planning.payoff.fleet import Link, Measurement
 from isles.ops.processes.child import describe_exit
 from isles.ops.processes.child_process import child_environment
+from isles.ops.processes.error_events import ErrorReader
 from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import UpSettings
 from isles.proto.config.credentials import redact
@@ -253,6 +254,7 @@ class _Watched:
         self.folder.errors(self.name).unlink(missing_ok=True)
         self._log, self._begun = LogFile(self.folder.log(self.name)), time.monotonic()
         self._log.skip_to_end()
+        self._errors = ErrorReader(self.folder, self.name)
 
     def poll(self, limit_seconds: float) -> bool:
         """Return whether the worker has ended. Raises UsageError if it has failed, or takes longer than the limit."""
@@ -291,7 +293,7 @@ class _Watched:
             click.echo(f"{self.name}: {redact(line)}", err=True)
         if not code:
             return UsageError(f"{self.name} ended without a step. Train through `Learner` or a callback of isles.")
-        message = self.folder.last_output(self.name)
+        message = self._errors.error().text
         remedies = [remedy for sign, remedy in HOST_REMEDIES.items() if self.link and sign in message]
         remedies += [denial_remedy([*lines, message], self.sandbox.allowed)] if self.sandbox else []
         cause = f"{self.name} failed in the trial ({describe_exit(code)}): {message.rstrip('.')}."

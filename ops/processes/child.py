@@ -32,7 +32,7 @@ REFUSALS_MAX: Final = 3
 REFUSAL_MEMORY_SECONDS: Final = 60.0
 """Uptime after which the count of consecutive refusals resets."""
 
-COPY_ERRORS: Final = (ManifestMismatchError.__name__, SameBatchesError.__name__)
+COPY_ERRORS: Final = (ManifestMismatchError.__name__, SameBatchesError.__name__, SplitError.__name__)
 """Errors of a script whose copies cannot share a run, as after a split without a seed."""
 REFUSED_FOR: Final = {
     ManifestError.__name__: "has a model that the run cannot follow",
@@ -75,6 +75,7 @@ class Child:
     has_script_error: bool = False
     """It was given up for a fault of its script. The other workers run that too, but may never meet the error."""
     last_code: int | None = None
+    last_error: str = ""
     killed_at: float | None = None
     """Deadline at which the child is killed if still running."""
     host: HostState | None = None
@@ -100,12 +101,14 @@ class Child:
         message: str,
         now: float,
         *,
+        kind: str = "",
         refusals_max: int = REFUSALS_MAX,
         had_link: bool = False,
         may_pass: bool = False,
     ) -> None:
-        """Set `restart_at` after an exit with this code and last message, or `failure` if a restart would not help.
+        """Set `restart_at` after an exit with this code and error message, or `failure` if a restart would not help.
 
+        `kind` is the class of the error.
         `had_link` means that the broker was within reach, so that it was something else if the process found no peer.
         With `may_pass`, the cause lies elsewhere, so the child is restarted however often this happens.
         """
@@ -114,7 +117,7 @@ class Child:
         is_counted = (self.role in DISPENSABLE or self.is_progress_known) and not may_pass
         had_link |= self.host == "connected" and not self.was_cut_off
         num_repeats = self.errors.add(code, message, had_link=had_link) if is_counted else 0
-        if self.fail_if_refused(message):
+        if self.fail_if_refused(kind):
             return
         if code == OutOfMemoryError.exit_code:
             reason = "ran out of memory"
@@ -129,12 +132,10 @@ class Child:
             return
         self.failure = f"{self.name} {reason}"
 
-    def fail_if_refused(self, message: str) -> bool:
-        """Give the child up if its last message is a refusal of its script, and return whether it is."""
-        error = message.partition(":")[0].rpartition(".")[2]  # the class, in the last line of a traceback
-        is_bad_copy = error in COPY_ERRORS or SplitError.problem in message  # a command prints no class
-        is_bad_copy &= self.rounds_at_start <= 0  # a latecomer must not end a healthy run
-        if reason := "cannot share the run" if is_bad_copy else REFUSED_FOR.get(error):
+    def fail_if_refused(self, kind: str) -> bool:
+        """Give the child up if an error of this class is a refusal of its script, and return whether it is."""
+        is_bad_copy = kind in COPY_ERRORS and self.rounds_at_start <= 0  # a latecomer must not end a healthy run
+        if reason := "cannot share the run" if is_bad_copy else REFUSED_FOR.get(kind):
             self.has_script_error, self.failure = True, f"{self.name} {reason}"
         return bool(reason)
 

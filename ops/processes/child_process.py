@@ -15,7 +15,7 @@ from typing import IO, Final
 
 from isles.proto.config.loader import VARIABLE_PREFIX
 from isles.proto.errors import ConfigError, OutOfMemoryError
-from isles.proto.observability.printed_errors import ERROR_PREFIX, RESTART_LINE, find_error, read_last_lines
+from isles.proto.observability.printed_errors import ERROR_PREFIX, RESTART_LINE, read_last_lines
 from isles.proto.observability.rotation import rotate_output
 from isles.proto.runtime.cores import available_cores, visible_cores
 
@@ -81,6 +81,9 @@ def sigterm_blocked() -> Iterator[None]:
 class ChildProcess:
     """One running child. Its standard input is a pipe that closes when this process dies, however it dies."""
 
+    _has_last_words = True
+    """Whether its output may be quoted, and so must be kept apart from that of an earlier start."""
+
     def __init__(
         self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str], stdin: int = subprocess.PIPE
     ) -> None:
@@ -96,7 +99,7 @@ class ChildProcess:
         self._code: int | None = None
         self._oom_kills, self._oom_at = count_oom_kills(), -math.inf
         with file:
-            if find_error(read_last_lines(output)):  # it must not be taken for an error of this process
+            if self._has_last_words and read_last_lines(output):
                 with suppress(OSError):
                     file.write(f"{RESTART_LINE}\n".encode())
             self._process = subprocess.Popen(
@@ -195,6 +198,8 @@ class GroupGuard:
 
 class ScriptProcess(ChildProcess):
     """A user's command. It does not watch its parent, so a guard process does. Its own children end with it."""
+
+    _has_last_words = False
 
     def __init__(
         self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str], stdin: int = subprocess.PIPE

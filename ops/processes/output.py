@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import builtins
 import inspect
 import json
 import sys
@@ -12,18 +11,18 @@ from typing import Final
 
 from isles.ops.monitor.logs import LINE_BEGIN, Line, parse
 from isles.ops.processes.activities import START_EVENTS
+from isles.ops.processes.error_events import ErrorEvents, ProcessError
 from isles.ops.processes.pipes import PipeReader
 from isles.proto import errors
 from isles.proto.observability.disclosure import DataUse
-from isles.proto.observability.forwarding import CHARACTERS_KEPT, LogOutbox, Start, logged_text
+from isles.proto.observability.forwarding import LogOutbox, Start
 from isles.proto.observability.logs import Logger
-from isles.proto.observability.printed_errors import ERROR_PREFIX, find_error, find_traceback
+from isles.proto.observability.printed_errors import ERROR_PREFIX, last_words
 from isles.proto.run.ids import is_name
 
 LINES_KEPT: Final = 1000
 LINE_CHARACTERS_KEPT: Final = 4096
-"""The end of the output, which is searched for the error."""
-FAILURE_EVENTS: Final = frozenset({"process.failed", "step.hung"})
+"""The end of the output, which is searched for the last words."""
 EXIT_CODES: Final[dict[str, int]] = {
     name: kind.exit_code
     for name, kind in inspect.getmembers(errors, inspect.isclass)
@@ -54,7 +53,8 @@ class OutputRelay:
         # The events come first, so that each declaration before one of them is known by the end of a poll.
         self._pipes = [PipeReader(one) for one in (events, descriptor) if one is not None]
         self._logger = logger
-        self._failure: Line = {}
+        self._errors = ErrorEvents()
+        self._is_script = events is not None
         self._printed: deque[str] = deque(maxlen=LINES_KEPT)
         self.learner = ""
         """The worker's ID, once it has logged under it."""
@@ -64,25 +64,13 @@ class OutputRelay:
         """Whether the process has everything that it needs to start."""
 
     @property
-    def message(self) -> str:
-        """The first error that the process logged, or else the one that it printed, or else its last line."""
-        last = self._printed[-1].strip() if self._printed else ""
-        return logged_text(self._failure) or find_error(self._printed) or last
-
-    @property
-    def traceback(self) -> str:
-        """The traceback of the error that the process printed, or an empty string."""
-        return find_traceback(self._printed)[-CHARACTERS_KEPT:]
-
-    @property
-    def error(self) -> str:
-        """The class of the first error that the process logged, or else of a built-in one that it printed."""
-        printed = find_error(self._printed).partition(":")[0]
-        return str(self._failure.get("error") or (printed if isinstance(vars(builtins).get(printed), type) else ""))
+    def error(self) -> ProcessError:
+        """The error that the process logged, or else its last words."""
+        return self._errors.first() or ProcessError(last_words(self._printed))
 
     def exit_code(self, code: int) -> int:
-        """Return the code of the logged error in place of `code`, since torchrun turns all of them into 1."""
-        return EXIT_CODES.get(self.error, code) if code == 1 else code
+        """Return the code of a command's error in place of `code`, since torchrun turns all of them into 1."""
+        return EXIT_CODES.get(self.error.kind, code) if code == 1 and not self._is_script else code
 
     def poll(self, *, is_last: bool = False) -> None:
         """Pass on all complete lines, and with `is_last` also the rest."""
@@ -107,7 +95,7 @@ class OutputRelay:
         printed = raw.decode(errors="replace").rstrip()
         if text := printed.lstrip():
             self._printed.append(printed[:LINE_CHARACTERS_KEPT])
-            if text.removeprefix(ERROR_PREFIX) != self._failure.get("text"):
+            if (logged := self._errors.first()) is None or text != ERROR_PREFIX + logged.text:
                 self._logger.info("output.printed", text=text)
 
     def _log_event(self, line: Line) -> None:
@@ -115,8 +103,7 @@ class OutputRelay:
             sys.stderr.buffer.write(json.dumps(line).encode() + b"\n")
             sys.stderr.buffer.flush()
         self._outbox.add_event(self.start, line)
-        if line["event"] in FAILURE_EVENTS and not self._failure:
-            self._failure = line
+        self._errors.add(line)
         if line["event"] in START_EVENTS:
             self.is_waiting = line["event"] in WAITING_EVENTS
         self.is_at_work |= line["event"] in WORKING_EVENTS

@@ -24,6 +24,7 @@ from isles.ops.exit_codes import RESTARTS, WAIT_CODES
 from isles.ops.monitor.client import operator_hello
 from isles.ops.processes.child import REFUSED_FOR, Child, describe_exit
 from isles.ops.processes.child_process import GroupGuard, count_oom_kills, hash_seed_variable
+from isles.ops.processes.error_events import ProcessError, has_own_error
 from isles.ops.processes.output import OutputRelay
 from isles.ops.processes.pipes import named_pipe
 from isles.ops.processes.repeated_errors import RepeatedErrors
@@ -210,7 +211,13 @@ class ProcessSupervisor:
                 child.restart_at = child.ended_at + GPU_PAUSE_SECONDS
             elif RESTARTS.get(code) != "at once":
                 child.plan_restart(
-                    code, message, child.ended_at, refusals_max=1, had_link=self._had_link, may_pass=may_pass
+                    code,
+                    message,
+                    child.ended_at,
+                    kind=error,
+                    refusals_max=1,
+                    had_link=self._had_link,
+                    may_pass=may_pass,
                 )
             if child.failure:
                 text = f"{child.failure}: {message}" if message else child.failure
@@ -259,7 +266,7 @@ class ProcessSupervisor:
             finished_file.unlink(missing_ok=True)
 
     def _run_once(self, log_file: Path | None, events: int | None) -> tuple[int, LocalText, str]:
-        """Run the process to its end. Return its exit code, its error and the traceback that it printed.
+        """Run the process to its end. Return its exit code, its error and the traceback of that.
 
         A script logs into the pipe `log_file`, whose reading end is `events`.
         """
@@ -302,8 +309,8 @@ class ProcessSupervisor:
             text = OUTER_OOM_TEXT if self._process.role == "outer" else OOM_TEXT
             # A neighbour may have taken the memory, so it gets further tries.
             return IslesError.exit_code, LocalText(output.start, text), ""
-        message, traceback = (output.message, output.traceback) if code > 0 else ("", "")
-        return output.exit_code(code), LocalText(output.start, message, output.error), traceback
+        error = output.error if has_own_error(code) else ProcessError()
+        return output.exit_code(code), LocalText(output.start, error.text, error.kind), error.traceback
 
     def _pause_if_useless(self, process: subprocess.Popen[bytes]) -> None:
         """Stop a process whose work nothing would merge. A worker keeps that work in its checkpoint."""

@@ -15,6 +15,8 @@ from isles.ops.processes.pipes import PipeReader
 class WorkerScriptProcess(ScriptProcess):
     """Prints into a pipe, which `poll` copies to the output file. Call that often, since a full pipe blocks."""
 
+    _has_last_words = True
+
     def __init__(self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str]) -> None:
         self._reading, self._writing = os.pipe()
         self._pipe: PipeReader | None = PipeReader(self._reading)

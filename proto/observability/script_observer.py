@@ -9,7 +9,7 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -64,9 +64,9 @@ class Observer:
         states = self._states | (read_states(self._journal) if self._journal else {})
         return [name for name in list(self._states) if states[name] != OUTPUT]
 
-    def hook(self) -> Callable[[str, tuple[Any, ...]], None]:
-        """Return the argument for `sys.addaudithook`, which Python calls very often."""
-        handlers = {"exec": self._on_exec, "open": self._on_open, "os.rename": self._on_rename}
+    def hook(self, others: Mapping[str, exit_error.AuditHandler]) -> Callable[[str, tuple[Any, ...]], None]:
+        """Return the argument for `sys.addaudithook`. Python calls it very often, so it serves `others` too."""
+        handlers = {"exec": self._on_exec, "open": self._on_open, "os.rename": self._on_rename, **others}
 
         def audit(event: str, arguments: tuple[Any, ...]) -> None:
             if event in handlers:
@@ -189,8 +189,7 @@ def start(imported: Iterable[object]) -> None:
         directory = os.environ.get(DIRECTORY_VARIABLE) or os.getcwd()
         observer = Observer.current = Observer(directory, Path(os.environ[JOURNAL_VARIABLE]))
         observer.add_modules(imported)
-        sys.addaudithook(observer.hook())
-        exit_error.install()
+        sys.addaudithook(observer.hook(exit_error.install()))
 
 
 @cache

@@ -126,6 +126,7 @@ def run(program):
         return 1
     except BaseException as error:  # noqa: BLE001 - the interpreter prints any
         sys.last_value = error
+        sys.audit("sys.excepthook", sys.excepthook, *sys.exc_info())
         sys.excepthook(*sys.exc_info())
         return -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
     return 0

@@ -147,8 +147,9 @@ class CustomTask(TaskAdapter, ConfiguredTask):
         overlaps = trains_on_other_part if self._validates_itself else trains_on_validated
         if overlaps(theirs, own, self._splits[0]):
             raise SplitError(
-                f"{SplitError.problem}, so the run would validate on rows that it trains on. Give the split a fixed "
-                "seed, as in numpy.random.default_rng(0), sort any sets and lists of files, and start a new run."
+                "The task splits its data differently in each process, so the run would validate on rows that it "
+                "trains on. Give the split a fixed seed, as in numpy.random.default_rng(0), sort any sets and lists of "
+                "files, and start a new run."
             )
 
     def collate(self, examples: list[Any]) -> Any:

@@ -8,7 +8,9 @@ import pytest
 
 from isles.ops.launcher.rank_group import RankProcesses
 from isles.ops.processes.child_process import ScriptProcess
+from isles.ops.processes.error_events import ErrorReader
 from isles.ops.run_dir import RunFolder
+from isles.proto.observability.logs import make_logger
 from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
@@ -47,9 +49,20 @@ def listening_addresses(port):
     ],
 )
 def test_the_exit_code_is_that_of_the_cause(folder, lines, code, words):
+    errors = ErrorReader(folder, "us-0")
     with group_of(folder, *lines) as group:
         group.wait(WAIT_SECONDS)
-        assert (group.poll(), folder.last_output("us-0")) == (code, words)
+        assert (group.poll(), errors.error().text) == (code, words)
+
+
+def test_the_error_is_that_of_the_cause_even_if_another_rank_logs_first(folder):
+    errors = ErrorReader(folder, "us-0")
+    with group_of(folder, "exit 5", "exit 1") as group:
+        logger = make_logger("worker", "us-0", file=folder.log("us-0"))
+        logger.error("process.failed", error="UnreachableError", text="rank 1 has gone", rank=0)
+        logger.error("process.failed", error="ScriptError", text="it is wrong", rank=1)
+        group.wait(WAIT_SECONDS)
+        assert (group.poll(), errors.error()) == (1, ("rank 1: it is wrong", "ScriptError", ""))
 
 
 @pytest.mark.parametrize("code", [1, 10, 11])

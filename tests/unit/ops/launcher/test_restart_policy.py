@@ -504,7 +504,7 @@ def test_a_run_finishes_without_its_evaluator(harness, code, seconds):
 def test_an_evaluator_with_another_split_fails_the_run(harness, has_finished):
     if has_finished:
         harness.finish_training()
-    harness.handle(ChildExited("evaluator", 2, f"isles: {SplitError.problem}, so the run would"))
+    harness.handle(ChildExited("evaluator", 2, "The task splits its data differently", SplitError.__name__))
     assert (harness.policy.status, harness.policy.culprit) == ("failed", "evaluator")
 
 
@@ -528,8 +528,8 @@ def test_a_few_contributions_after_each_restart_do_not_save_a_nan_worker(num_goo
 
 def test_a_model_that_the_run_cannot_follow_fails_the_run_without_a_restart() -> None:
     harness = Harness()
-    message = "isles.proto.errors.ManifestError: Parameter 'bias' is a tensor that was frozen or absent"
-    assert Start("us-0") not in harness.handle(ChildExited("us-0", 1, message))
+    message = "ManifestError: Parameter 'bias' is a tensor that was frozen or absent"
+    assert Start("us-0") not in harness.handle(ChildExited("us-0", 1, message, "ManifestError"))
     assert (harness.policy.status, harness.policy.culprit) == ("failed", "us-0")
 
 
@@ -540,16 +540,16 @@ def test_a_refusal_fails_the_run_even_after_the_budget(harness: Harness, error: 
     harness.exits("eu-0", 0)
     harness.wait(seconds)
     assert harness.policy.status == ("finished" if seconds else None)
-    assert Start("us-0") not in harness.handle(ChildExited("us-0", 1, f"isles.proto.errors.{error}: It is wrong."))
+    assert Start("us-0") not in harness.handle(ChildExited("us-0", 1, "It is wrong.", error))
     assert (harness.policy.status, harness.policy.culprit) == ("failed", "us-0")
 
 
-@pytest.mark.parametrize("error", ["isles.proto.errors.ManifestMismatchError", "SameBatchesError"])
+@pytest.mark.parametrize("error", ["ManifestMismatchError", "SameBatchesError"])
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_refused_copy_fails_the_run_unless_it_started_in_mid_run(error: str, is_late: bool) -> None:
     harness = Harness()
     if is_late:
         harness.handle(Observed(0.5, 7, harness.now))
         harness.handle(ChildExited("us-0", -9))
-    harness.handle(ChildExited("us-0", 1, f"{error}: This worker differs."))
+    harness.handle(ChildExited("us-0", 1, "This worker differs.", error))
     assert (harness.policy.status, harness.policy.culprit) == ((None, "") if is_late else ("failed", "us-0"))

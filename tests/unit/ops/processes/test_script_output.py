@@ -16,7 +16,7 @@ from isles.ops.processes.supervise import ProcessSupervisor, Supervised
 from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.observability.logs import ListLogger
-from isles.proto.observability.script_journal import journal_in, observing_variables
+from isles.proto.observability.script_journal import observing_variables
 from isles.workers.learner.session.startup import default_log
 from support.wait import until
 
@@ -67,17 +67,22 @@ def test_an_event_that_interrupts_a_bar_stays_json(capfd):
     assert logger.records == [("info", "output.printed", {"text": "2/14"})]
 
 
-def test_a_supervisor_passes_on_every_event_and_the_exception(capfd, monkeypatch):
+def test_a_supervisor_passes_on_every_event_and_the_exception(capfd, monkeypatch, tmp_path):
+    for name, value in observing_variables(tmp_path / "journal", {}).items():
+        monkeypatch.setenv(name, value)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr("isles.ops.processes.child.REPEATS_MAX", 1)
-    process = Supervised([sys.executable, "-Ic", SCRIPT], "worker", script_version=str)
+    process = Supervised([sys.executable, "-Pc", SCRIPT], "worker", script_version=str)
     logger = ListLogger()
-    assert ProcessSupervisor(process, logger).run() == 1
-    assert list(map(json.loads, capfd.readouterr().err.splitlines())) == [EVENT] * 14
+    assert (supervisor := ProcessSupervisor(process, logger)).run() == 1
+    *events, failure = map(json.loads, capfd.readouterr().err.splitlines())
+    assert (events, failure["event"]) == ([EVENT] * 14, "process.failed")
     _, event, fields = logger.records[-1]
     assert event == "child.abandoned"
     assert fields["text"].endswith(": ValueError: no column price")
     assert fields["traceback"].startswith("Traceback (most recent call last):\n  File")
+    sent = repr((supervisor._filtered_report, supervisor._outbox.batch(0)))  # it has not declared its data as shared
+    assert ("ValueError" in sent, "price" in sent) == (True, False)
 
 
 def test_a_launcher_keeps_only_the_last_state_of_a_bar(tmp_path):
@@ -86,7 +91,6 @@ def test_a_launcher_keeps_only_the_last_state_of_a_bar(tmp_path):
         with closing(WorkerScriptProcess(command, output=folder.errors("us-0"), environment=variables)) as process:
             until(process.poll, "the script's end")
         assert folder.errors("us-0").read_bytes().count(b"/14") == 1
-        assert folder.last_output("us-0") == "ValueError: no column price"
 
 
 def test_a_learner_logs_to_the_file_that_the_environment_names(tmp_path, monkeypatch, capfd):
@@ -94,21 +98,3 @@ def test_a_learner_logs_to_the_file_that_the_environment_names(tmp_path, monkeyp
     default_log("us-0").info("learner.joined")
     assert json.loads((tmp_path / "log").read_text())["event"] == "learner.joined"
     assert not capfd.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("ending", "error"),
-    [
-        ("print('No config.\\n\\nSet FULL_ERROR=1.'); sys.exit(1)", "OSError: No config. Add one."),
-        ("raise", "OSError: No config. Add one."),
-        ("sys.exit('Download it first.')", "Download it first."),
-        ("atexit.register(print, 'leaked'); raise KeyError('price')", "KeyError: 'price'"),
-    ],
-)
-def test_the_whole_exception_is_found_even_without_a_traceback(tmp_path, ending, error):
-    script = f"import atexit, sys\ntry: raise OSError('No config.\\nAdd one.')\nexcept OSError: {ending}"
-    with RunFolder(tmp_path) as folder:
-        command, variables = [sys.executable, "-c", script], observing_variables(journal_in(folder.logs), {})
-        with closing(WorkerScriptProcess(command, output=folder.errors("us-0"), environment=variables)) as process:
-            until(process.poll, "the script's end")
-        assert folder.last_output("us-0") == error

@@ -95,9 +95,9 @@ def test_a_private_site_stays_private_in_a_next_run_with_shared_data(was_private
     assert (MARKER in repr(line)) != was_private
 
 
-@pytest.mark.parametrize(("last", "error"), [(f"KeyError: {MARKER}", "KeyError"), (f"{MARKER}: positive", "")])
-def test_a_printed_error_gives_only_a_built_in_class(last, error):
-    assert relayed(LogOutbox(), "Traceback (most recent call last):", last).error == error
+@pytest.mark.parametrize("last", [f"KeyError: {MARKER}", f"{MARKER}: positive"])
+def test_printed_text_gives_no_class(last):
+    assert relayed(LogOutbox(), "Traceback (most recent call last):", last).error.kind == ""
 
 
 @pytest.mark.parametrize("text", sorted(FIXED_TEXTS))
