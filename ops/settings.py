@@ -96,7 +96,8 @@ class UpSettings(BaseModel):
         default=900.0,
         description="stop the run after this many seconds without a committed round, or after a third of that if "
         "it has not started and no process is loading or uploading the model; at least three automatic sync intervals; "
-        "paused while no worker is live and another machine can join; 0 disables the check",
+        "paused while no worker is live and another machine can join; also how long a script may do nothing "
+        "after it has left a finished run; 0 disables the check",
     )
     drain_seconds: NotNegative = Field(
         default=60.0, description="seconds that a stopping process may make no progress before it is killed"

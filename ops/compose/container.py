@@ -18,7 +18,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from isles.ops.compose.flags import Flags
     from isles.ops.compose.region import Region
     from isles.ops.compose.script_files import ScriptFiles
+    from isles.ops.monitor.client import BrokerEndpoint
 
 ROOT: Final = advice.container_root()
 KEYS_DIR: Final = ROOT / "keys"
@@ -302,18 +303,30 @@ def _run_with_results(arguments: Sequence[str]) -> int:
 
     os.umask(SHARED_UMASK)
     host_folder, project = Path(os.environ[RESULT_VARIABLE]), project_name()
-    hints = partial(ComposeHints, mount=RESULT_DIR, host_folder=host_folder, models=MODELS_DIR, project=project)
+    endpoints: list[BrokerEndpoint] = []
+
+    def hints(endpoint: BrokerEndpoint) -> ComposeHints:
+        endpoints.append(endpoint)
+        return ComposeHints(endpoint, mount=RESULT_DIR, host_folder=host_folder, models=MODELS_DIR, project=project)
+
     code = run(arguments, hints)
     if code == 0 and arguments[0] == "wait" and {"-h", "--help"}.isdisjoint(arguments):
-        return _logging_errors("wait", lambda _: _await_files(host_folder))
+        return _logging_errors("wait", lambda _: _await_files(host_folder, endpoints[0]))
     return code
 
 
-def _await_files(host_folder: Path) -> None:
+def _await_files(host_folder: Path, endpoint: BrokerEndpoint) -> None:
     """Wait for what the scripts save after their run has finished, so that `docker compose down` is then safe."""
+    from isles.ops.follow.waiting import wait_for_scripts
+    from isles.ops.monitor.status_poller import poll_broker
+
     if (files := _script_files()).is_running:
         click.echo("Waiting for the script to end.", err=True)
-        files.await_scripts()
+        with closing(poll_broker(endpoint)) as poller:
+            if not wait_for_scripts(poller, lambda: files.is_running):
+                click.echo(
+                    "warning: A worker's container does not respond. Its script's files may be missing.", err=True
+                )
     if folder := files.copy():
         click.echo(f"The script's own files are in {host_folder / folder.name}.")
 

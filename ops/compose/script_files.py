@@ -94,7 +94,7 @@ class ScriptFiles:
         return False
 
     def await_scripts(self) -> None:
-        """Wait until no script runs. One may work on for any time after its run has finished."""
+        """Wait until no script runs. Its supervisor limits how long one works on after its run."""
         with suppress(FileNotFoundError), self._running_file.open() as lock:
             wait_for_lock(lock)
 

@@ -36,7 +36,11 @@ class Finalizer:
         *,
         has_failed: bool,
         export_flags: Sequence[str] = (),
+        written: tuple[int, ...] = (),
     ) -> None:
+        """`written` are the versions of a final model that the folder has already."""
+        self.written = written
+        self._final_versions: tuple[int, ...] = ()
         self._export_flags = export_flags
         self._folder = folder
         self._poller = poller
@@ -62,6 +66,9 @@ class Finalizer:
             return Finalized("the results could not be fetched: the broker does not answer any more")
         if not status.run:
             return Finalized("the run never began: no worker uploaded initial parameters")
+        self._final_versions = status.run_state.final_versions if status.run_state else ()
+        if self.written and self.written == self._final_versions and self._folder.model.exists():
+            return Finalized(is_repeat=True)
         arguments = ["export", *self._endpoint.flags, "--output", str(self._folder.model), *self._export_flags]
         with sigterm_blocked():  # the export is part of the shutdown that a job-wide SIGTERM asks for
             self._exporter = ChildProcess(
@@ -82,6 +89,7 @@ class Finalizer:
         output = self._folder.last_output(EXPORTER)
         self.close()
         if code == 0:
+            self.written = self._final_versions
             self._folder.errors(EXPORTER).unlink(missing_ok=True)
             return Finalized()
         return Finalized(f"the parameters could not be written: {output or 'the export timed out'}")

@@ -62,6 +62,7 @@ class Follower:
         self._clock = clock
         self._began_at = clock.now()
         self._finalizer: Finalizer | None = None
+        self._written: tuple[int, ...] = ()
         self._has_asked_record = False
         self._is_described = False
         self._record_asked_for: Budget | None = None
@@ -101,19 +102,36 @@ class Follower:
     # ---------------------------------------------------------------------------------------------------------- results
 
     def begin_export(
-        self, endpoint: BrokerEndpoint, environment: Mapping[str, str], flags: Sequence[str], *, has_failed: bool
+        self,
+        endpoint: BrokerEndpoint,
+        environment: Mapping[str, str],
+        flags: Sequence[str],
+        *,
+        has_failed: bool,
+        skips_written: bool = False,
     ) -> None:
-        """Start to write the model, with these further flags of `isles export`."""
+        """Start to write the model, with these further flags of `isles export`.
+
+        With `skips_written`, only the status is fetched if the last export has written the same final model.
+        """
+        written = self._written if skips_written else ()
         now = self._clock.now()
         self._finalizer = Finalizer(
-            self._folder, self.poller, endpoint, environment, now, has_failed=has_failed, export_flags=flags
+            self._folder,
+            self.poller,
+            endpoint,
+            environment,
+            now,
+            has_failed=has_failed,
+            export_flags=flags,
+            written=written,
         )
 
     def poll_export(self) -> Finalized | None:
         """Return the outcome of the export, once, when it has ended."""
         if self._finalizer is None or (finalized := self._finalizer.poll(self._clock.now())) is None:
             return None
-        self._finalizer = None
+        self._written, self._finalizer = self._finalizer.written, None
         return finalized
 
     def cancel_export(self) -> None:

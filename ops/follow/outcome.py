@@ -15,6 +15,8 @@ class Finalized:
     """The model has been written, or that failed with `fault`."""
 
     fault: str = ""
+    is_repeat: bool = False
+    """The same final model was written before."""
 
 
 @dataclass(frozen=True, slots=True)

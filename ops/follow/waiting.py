@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import click
@@ -10,6 +11,7 @@ from isles.ops.follow.ending import EndingWatch
 from isles.ops.follow.hints import Hints
 from isles.ops.follow.result_folder import ResultFolder
 from isles.ops.follow.summary import Summary
+from isles.ops.monitor.processes import running
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.proto.errors import UsageError
 from isles.proto.runtime.clock import Clock
@@ -54,3 +56,12 @@ def wait_for_end(
                 f"The run has {ending.end.status}{cause}, but no follower is writing its summary into "
                 f"{hints.shown(folder.path)}. {hints.follower_remedy}"
             )
+
+
+def wait_for_scripts(poller: StatusPoller, is_running: Callable[[], bool]) -> bool:
+    """Wait while a script runs. Its supervisor limits that time, so return False once no supervisor reports."""
+    while is_running():
+        status = poller.status if poller.poll(POLL_SECONDS) else None
+        if status is not None and not any(one.report.role == "worker" for one in running(status)):
+            return not is_running()
+    return True

@@ -360,6 +360,7 @@ class Agent:
             is_running=self._worker is not None or (bool(logs) and self._code is not None),
             code=self._code,
             busy=self._activity.poll(pids, time.monotonic()).get(job.name),
+            is_active=bool(self._activity.active),
             cursor=cursor,
             logs=logs,
         )

@@ -80,6 +80,7 @@ class HostLink:
         """The current step of the set-up; empty while the host is connected or waits for another attempt."""
         self.changes: deque[Connected | LinkFailed] = deque(maxlen=CHANGES_KEPT)
         self.busy: deque[bool] = deque(maxlen=1)
+        self.active: deque[bool] = deque(maxlen=1)
         self._route = SshRoute(host, ssh_config, plan.installation.interpreter)
         self._broker = broker
         self._logs = logs
@@ -208,6 +209,8 @@ class HostLink:
         self._logs.append(report, job.num_ranks)
         if report.busy is not None:
             self.busy.append(report.busy)
+        if report.is_active:
+            self.active.append(True)
         if asked.start:
             self._confirmed = asked.start
         is_about_confirmed = report.start == self._confirmed

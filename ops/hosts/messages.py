@@ -114,6 +114,8 @@ class AgentReport(_Message):
     code: Annotated[int, Field(ge=-255, le=255)] | None = None
     busy: bool | None = None
     """None unless the worker is loading or saving; then whether its memory reached a new peak."""
+    is_active: bool = False
+    """It has just computed, read or written, however little."""
     cursor: Cursor
     """The position after `logs`."""
     logs: dict[FileNumber, str] = {}

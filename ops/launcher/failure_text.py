@@ -26,12 +26,14 @@ def host_remedy(child: Child, message: str) -> str:
     return next((remedy for sign, remedy in HOST_REMEDIES.items() if child.host and sign in message), "")
 
 
-def failure_text(child: Child, message: str, log: PurePath) -> str:
+def failure_text(child: Child, message: str, log: PurePath, *, has_finished: bool = False) -> str:
     """Describe a child that was given up: the cause, the consequence and the remedy.
 
-    `message` is the error that it printed.
+    `message` is the error. `has_finished` means that a script's run has spent its budget.
     """
-    if child.role == "worker":
+    if child.role == "worker" and has_finished:
+        consequence, remedy = "The run's model is not affected, but the script's own files may be missing.", ""
+    elif child.role == "worker":
         consequence = "It stays stopped until the run is resumed."
         remedy = host_remedy(child, message)
     else:

@@ -17,7 +17,7 @@ from isles.ops.hosts.logins import Logins
 from isles.ops.hosts.logs import REMOVED_SUFFIX, LogSink, cursor_file
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.host_settings import hosts_of
-from isles.ops.launcher.restart_policy import Busy, Event, HostChanged
+from isles.ops.launcher.restart_policy import Active, Busy, Event, HostChanged
 from isles.ops.processes.child import Child
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.observability.logs import Logger
@@ -206,6 +206,8 @@ class RemoteWorkers:
             entry.has_setup_failed = isinstance(change, LinkFailed) and isinstance(change.error, SetupError)
         if link.busy:
             events.append(Busy(name, link.busy.pop()))
+        if link.active and link.active.pop():
+            events.append(Active(name))
         return events
 
     def _connected(self, name: str, change: Connected, now: float) -> Event:

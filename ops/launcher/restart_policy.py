@@ -1,11 +1,11 @@
 """State machine that restarts a run's processes and shuts them down in order. Performs no I/O.
 
-Events: ChildExited, Busy, Observed, HostChanged, Interrupted, Misconfigured, Finalized, Tick.
+Events: ChildExited, Busy, Active, Observed, HostChanged, Interrupted, Misconfigured, Finalized, Tick.
 Instructions: Start, Terminate, Kill, Finalize, End.
 
 `Child.plan_restart` decides when a child that died starts again, or that it is given up, and `end_rules.decide`
-whether the run has ended. Two waits are unbounded: for a script that has left a finished run, and may be evaluating or
-saving its model, and for another machine while no learner is live.
+whether the run has ended. `ExitWait` limits the wait for a script that may still be evaluating or saving its model, and
+the run's model is written meanwhile. Only the wait for another machine, while no learner is live, is unbounded.
 
 A worker on a host starts only while the host is connected. While it is not, the worker is taken to train on, and no
 shutdown waits for it.
@@ -25,6 +25,7 @@ from typing import Final, Literal
 from isles.ops.follow.outcome import End, Finalized
 from isles.ops.monitor.end_rules import Failure, Finishing, Outcome, Situation, decide
 from isles.ops.processes.child import DISPENSABLE, Child, HostState, Role, describe_exit
+from isles.ops.processes.exit_wait import BUSY_SECONDS_MAX, ExitWait
 from isles.ops.processes.pauses import PauseDetector
 from isles.proto.errors import QuarantinedError, RestartError
 
@@ -34,8 +35,6 @@ STALL_CYCLES: Final = 3
 """Automatic cycles that the stall timeout covers at least. A bandwidth cap can make one longer than the timeout."""
 FAILED_DRAIN_SECONDS: Final = 10.0
 """Timeout of each shutdown stage in a failed run."""
-BUSY_SECONDS_MAX: Final = 3600.0
-"""Longest extension of a shutdown by busy children, since one that ignores the request to stop also looks busy."""
 LOAD_RESTARTS_MAX: Final = 5
 """Restarts after which a busy child no longer extends the start, since it may crash while loading for ever."""
 NAMES_SHOWN: Final = 3
@@ -91,6 +90,9 @@ class Observed:
     sites_needed: Sequence[str] = ()
     sites_missing: Sequence[str] = ()
     """As in the status."""
+    final_versions: tuple[int, ...] = ()
+    lost: frozenset[str] = frozenset()
+    """The learners whose present process has not left the run by itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +132,14 @@ class Busy:
     """Its memory reached a new peak, which unlike file I/O cannot go on for ever."""
 
 
-Event = ChildExited | Busy | Observed | HostChanged | Interrupted | Misconfigured | Finalized | Tick
+@dataclass(frozen=True, slots=True)
+class Active:
+    """Event: a child has computed, read or written, however little."""
+
+    child: str
+
+
+Event = ChildExited | Busy | Active | Observed | HostChanged | Interrupted | Misconfigured | Finalized | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,6 +220,10 @@ class RestartPolicy:
     _stages: list[Role | Literal["finalize"]] = field(default_factory=list)
     _is_stage_begun: bool = False
     _busy_until: float | None = None
+    _final_versions: tuple[int, ...] = ()
+    _early_versions: tuple[int, ...] = ()
+    """The final model for which `Finalize` was last ordered before the shutdown."""
+    _is_finalizing_early: bool = False
     _has_committed: bool = False
     _has_ended: bool = False
     _invited: list[str] = field(default_factory=list)
@@ -293,6 +306,8 @@ class RestartPolicy:
                 self._handle_exit(self.children[event.child], event, now)
             case Busy():
                 self._handle_busy(self.children[event.child], event.has_grown, now)
+            case Active():
+                self._handle_active(self.children[event.child], now)
             case Observed():
                 self._observe(event, now)
             case HostChanged():
@@ -305,13 +320,15 @@ class RestartPolicy:
                 self._close("failed", event.text, now)
             case Finalized():
                 self._handle_finalized(event)
-        return [*instructions, *self._advance(now), *self._tick(now)]
+        return [*instructions, *self._advance(now), *self._finalize_early(), *self._tick(now)]
 
     # --------------------------------------------------------------------------------------------------------- children
 
     def _start(self, child: Child, now: float) -> list[Instruction]:
         child.is_running, child.started_at, child.restart_at, child.killed_at = True, now, None, None
         child.rounds_at_start, child.has_started, child.was_cut_off = self.rounds, True, False
+        child.last_error, child.has_left = "", False
+        child.exit_wait = child.exit_wait and ExitWait(now, now)
         return [Start(child.name)]
 
     def _handle_host(self, event: HostChanged, now: float) -> list[Instruction]:
@@ -380,11 +397,14 @@ class RestartPolicy:
             self._progressed_at, self._reconnect_deadline = now, None
         self._cycle_seconds = max(self._cycle_seconds, observed.cycle_seconds)
         self.progress, self._asked_at = observed.progress, observed.asked_at
+        self._final_versions = observed.final_versions
         self._invited = sorted(name for name, live in observed.is_live.items() if live and name not in self.children)
         self._expects_invited |= self.takes_invites and bool(self._invited)
         self._pause_stall_timer(now, is_empty=not any(observed.is_live.values()))
         for name in observed.is_live.keys() & self.children.keys():
-            self.children[name].has_left = not observed.is_live[name]
+            child = self.children[name]
+            child.exit_wait = None if observed.is_live[name] else child.exit_wait or ExitWait(now, now)
+            child.has_left = not observed.is_live[name] and name not in observed.lost
         for name in observed.work.keys() & self.children.keys():
             child = self.children[name]
             child.errors.observe_steps(observed.steps.get(name, 0), is_not_finite=name in observed.not_finite)
@@ -424,6 +444,7 @@ class RestartPolicy:
             elif child.is_running and child.killed_at is not None and now >= child.killed_at:
                 child.killed_at = None
                 child.is_running = child.host is None or not child.is_reachable  # a host may never confirm the kill
+                self._give_up_script(child, "was killed, because it did not exit after its training")
                 instructions.append(Kill(child.name))
         return instructions
 
@@ -443,6 +464,28 @@ class RestartPolicy:
             if child.killed_at is not None and (child is busy or busy.role == "broker"):
                 child.killed_at = max(child.killed_at, now + self.drain_seconds)
 
+    def _handle_active(self, child: Child, now: float) -> None:
+        """Keep waiting for a script. If it has left before the budget, and no other trains, that is no stall."""
+        if not self.has_script or child.exit_wait is None:
+            return
+        child.exit_wait.active_at = now
+        if child.has_left and self._empty_at is not None and self._is_saving(child, now):
+            self._progressed_at = now
+
+    def _exit_fault(self, child: Child, now: float) -> str:
+        idle_seconds = max(self.drain_seconds, self.stall_seconds or math.inf) if child.has_left else self.drain_seconds
+        return child.exit_wait.fault(now, idle_seconds, has_left=child.has_left) if child.exit_wait else ""
+
+    def _is_saving(self, child: Child, now: float) -> bool:
+        """Return whether a script is still at work after its learner has gone, as far as is known."""
+        is_awaited = child.is_running and child.is_reachable and child.exit_wait is not None
+        return self.has_script and is_awaited and not self._exit_fault(child, now)
+
+    def _give_up_script(self, child: Child, fault: str) -> None:
+        """Record that a script of a finished run had to be stopped, since its own files may be missing."""
+        if fault and self.has_script and child.role == "worker" and self.status == "finished":
+            child.failure = child.failure or f"{child.name} {fault}"
+
     def _extend_deadlines(self, seconds: float) -> None:
         """Extend all deadlines by the time that the launcher was suspended."""
         self._progressed_at += seconds
@@ -453,6 +496,8 @@ class RestartPolicy:
         for child in self.children.values():
             if child.killed_at is not None:
                 child.killed_at += seconds
+            if child.exit_wait is not None:
+                child.exit_wait.delay(seconds)
 
     def _stall(self, now: float) -> str:
         """Return the failure message if the run has stalled, otherwise an empty string."""
@@ -498,6 +543,8 @@ class RestartPolicy:
         while self._stages:
             stage = self._stages[0]
             members = [child for child in self.children.values() if child.role == stage and child.is_running]
+            if stage == "finalize" and self._is_finalizing_early:
+                return instructions
             if not self._is_stage_begun:
                 self._is_stage_begun = True
                 instructions += [Finalize()] if stage == "finalize" else self._terminate(members, now)
@@ -508,6 +555,14 @@ class RestartPolicy:
             self._has_ended = True
             instructions.append(End(self.status, self.text, has_lost_evaluator=self._has_lost_evaluator()))
         return instructions
+
+    def _finalize_early(self) -> list[Instruction]:
+        """Write a final model at once, since its scripts may work on for hours."""
+        is_new = self._final_versions not in ((), self._early_versions)
+        if not (self.has_script and is_new) or self.status is not None or self._is_finalizing_early:
+            return []
+        self._early_versions, self._is_finalizing_early = self._final_versions, True
+        return [Finalize()]
 
     def _have_workers_ended(self) -> bool:
         """Return whether a worker has exited normally, and every other one has too or was given up."""
@@ -566,7 +621,7 @@ class RestartPolicy:
         workers = [child for child in self.children.values() if child.role == "worker" and not child.is_absent]
         # Later restarts are not awaited: a script that always fails at its end would restart for ever.
         deadline = self._completed_at + self.drain_seconds
-        is_saving = self.has_script and any(_is_saving(one) and one.started_at <= deadline for one in workers)
+        is_saving = any(self._is_saving(one, now) and one.started_at <= deadline for one in workers)
         is_over = not self._invited and all(one.is_done or one.failure or _is_quarantined(one) for one in workers)
         return Finishing(
             seconds=now - self._completed_at,
@@ -580,12 +635,15 @@ class RestartPolicy:
         seconds = FAILED_DRAIN_SECONDS if self.status == "failed" else self.drain_seconds
         for child in members:
             child.killed_at = now + seconds
+            self._give_up_script(child, self._exit_fault(child, now))
             if child.role == "evaluator" and self.status == "finished":  # validating a large model takes minutes
                 child.killed_at = now + max(seconds, self.stall_seconds)
         return [Terminate(child.name) for child in members]
 
     def _handle_finalized(self, finalized: Finalized) -> None:
-        if self._stages and self._stages[0] == "finalize":
+        if self._is_finalizing_early:  # after a fault, the shutdown tries again
+            self._is_finalizing_early = False
+        elif self._stages and self._stages[0] == "finalize":
             if finalized.fault and self.status == "finished":
                 self.status, self.text = "failed", finalized.fault
             elif finalized.fault and self.status == "interrupted":
@@ -613,11 +671,6 @@ def _last_failure(failed: Sequence[Child]) -> Failure:
     if last.failure or last.is_done:
         return Failure(last.name, last.failure or f"{last.name} ended before the first step")
     return Failure("", f"cannot use the host {last.name}: {last.host_error}")
-
-
-def _is_saving(child: Child) -> bool:
-    """Return whether a script still runs after it has left the run, as far as is known."""
-    return child.is_running and child.has_left and child.is_reachable
 
 
 def _is_quarantined(child: Child) -> bool:

@@ -20,6 +20,7 @@ from isles.ops.launcher.failure_text import failure_text, host_remedy
 from isles.ops.launcher.rank_group import RankProcesses
 from isles.ops.launcher.remote_workers import LOST, RemoteWorker, RemoteWorkers
 from isles.ops.launcher.restart_policy import (
+    Active,
     Busy,
     ChildExited,
     Event,
@@ -40,6 +41,7 @@ from isles.ops.launcher.step_notice import StepNotice
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import automatic_cycle_seconds
+from isles.ops.monitor.processes import departed
 from isles.ops.monitor.view import Finding
 from isles.ops.processes.activities import FIRST, SCRIPT, activity_after
 from isles.ops.processes.child import describe_exit
@@ -227,7 +229,7 @@ class Supervisor:
         ]
         if (finalized := self._follower.poll_export()) is not None:
             events.append(finalized)
-            if not finalized.fault:
+            if not (finalized.fault or finalized.is_repeat):
                 self._follower.send_last_model()
         for event in events:
             status = self._policy.status
@@ -252,8 +254,9 @@ class Supervisor:
         if status is None:
             return []
         is_live = {learner.learner: learner.is_live for learner in status.learners}
-        if self._processes.script and not status.sites and status.run_state and status.run_state.final_versions:
-            # A script stays connected in case it validates the final model, and may take as long as it needs.
+        final_versions = status.run_state.final_versions if status.run_state else ()
+        if self._processes.script and not status.sites and final_versions:
+            # A script stays connected in case it validates the final model.
             drained = {learner.learner for learner in status.learners if learner.is_draining}
             is_live |= dict.fromkeys(drained & self._policy.children.keys(), False)
         activities = status.telemetry.learners if status.telemetry else ()
@@ -273,6 +276,8 @@ class Supervisor:
             is_validating=self._poller.view is not None and awaits_workers_validation(self._poller.view),
             steps={learner.learner: learner.steps for learner in status.learners},
             not_finite=frozenset(alert.subject for alert in status.warnings if alert.name == "learner.not_finite"),
+            final_versions=final_versions,
+            lost=frozenset(self._policy.children.keys() - filter(self._has_spoken, departed(status))),
         )
         return [observed]
 
@@ -301,7 +306,8 @@ class Supervisor:
         pids = {name: process.pids for name, process in self._running.items()}
         children = self._policy.children.values()
         stopping_outers = {child.name for child in children if child.role == "outer" and child.killed_at is not None}
-        return [Busy(*found) for found in self._activity.poll(pids, self._clock.now(), stopping_outers).items()]
+        busy = self._activity.poll(pids, self._clock.now(), stopping_outers)
+        return [*(Busy(*found) for found in busy.items()), *map(Active, self._activity.active)]
 
     def _exits(self) -> list[Event]:
         codes = {name: process.poll() for name, process in self._running.items()}
@@ -337,6 +343,7 @@ class Supervisor:
                         self._processes.environment,
                         self._processes.export_flags,
                         has_failed=self._policy.status == "failed",
+                        skips_written=True,
                     )
                 case End():
                     self._end = instruction
@@ -405,7 +412,9 @@ class Supervisor:
             if child.failure and name not in self._failed and self._policy.status in (None, "finished"):
                 self._failed.add(name)
                 log = self._folder.errors(name) if self._processes.script else self._folder.log(name)
-                text = failure_text(child, child.last_error, log)
+                text = failure_text(
+                    child, child.last_error, log, has_finished=self._policy.has_script and self._policy.progress >= 1
+                )
                 self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
                 self._view.failures.append(text)
                 self._follower.events.send_alerts([Finding("child.abandoned", "warning", text, subjects=(name,))])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,12 +17,17 @@ BUSY_BYTES: Final = 8 << 20
 """Growth per sample that counts as work: far above logging, and far below any disk's speed."""
 BUSY_CPU_SECONDS: Final = 0.5
 """CPU time per sample that counts as work: far above an idle event loop."""
+ACTIVE_BYTES: Final = 64 << 10
+ACTIVE_CPU_SECONDS: Final = 0.2
+"""The same for any sign of life beyond heartbeats, as in a slow upload or an evaluation."""
 
 
 @dataclass
 class ActivityMonitor:
     """Samples file I/O, peak memory and CPU time. Each process counts from zero, so it is compared only with itself."""
 
+    active: set[str] = field(default_factory=set)
+    """The children that the last `poll` has found to do anything at all."""
     _counts: dict[int, tuple[float, ...]] = field(default_factory=dict)
     _due_at: float = 0.0
 
@@ -29,18 +35,33 @@ class ActivityMonitor:
         """Return the children that were busy since the last sample, given the process IDs of each.
 
         The value tells whether the child's memory reached a new peak. For the children in `computing`, CPU time
-        counts too.
+        counts too. A child includes the processes that it has started.
         """
-        if now < self._due_at:
+        self.active = set()
+        if now < self._due_at or not pids:
             return {}
         self._due_at, busy = now + SAMPLE_SECONDS, {}
+        pids = _with_descendants(pids)
         before, self._counts = self._counts, {pid: _sample(pid) for own in pids.values() for pid in own}
         for child, own in pids.items():
             pairs = [(before[pid], self._counts[pid]) for pid in own if pid in before]
             grown, moved, computed = (sum(max(0, new[kind] - old[kind]) for old, new in pairs) for kind in range(3))
             if max(grown, moved) >= BUSY_BYTES or (computed >= BUSY_CPU_SECONDS and child in computing):
                 busy[child] = grown >= BUSY_BYTES
+            if max(grown, moved) >= ACTIVE_BYTES or computed >= ACTIVE_CPU_SECONDS:
+                self.active.add(child)
         return busy
+
+
+def _with_descendants(pids: Mapping[str, Sequence[int]]) -> dict[str, list[int]]:
+    started = defaultdict[int, list[int]](list)
+    for process in psutil.process_iter(["ppid"]):
+        started[process.info["ppid"]].append(process.pid)
+
+    def tree(pid: int) -> list[int]:
+        return [pid, *(one for child in started.get(pid, ()) for one in tree(child))]
+
+    return {child: [one for pid in own for one in tree(pid)] for child, own in pids.items()}
 
 
 def _sample(pid: int) -> tuple[float, ...]:
@@ -55,4 +76,4 @@ def _cpu_seconds(pid: int) -> float:
         times = psutil.Process(pid).cpu_times()
     except psutil.Error:
         return 0.0
-    return float(times.user + times.system)
+    return float(times.user + times.system + times.children_user + times.children_system)

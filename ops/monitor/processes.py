@@ -29,6 +29,13 @@ def abandoned(status: Status) -> list[ProcessInfo]:
     return sorted(found, key=lambda one: one.seen_unix)
 
 
+def departed(status: Status) -> set[str]:
+    """Return the learners that have ended their training by themselves. One that is merely silent may be frozen."""
+    activities = status.telemetry.learners if status.telemetry else ()
+    left = {one.learner for one in activities if one.presence == "left"}
+    return left | {one.learner for one in status.learners if one.is_draining}
+
+
 def restarts(status: Status) -> Counter[str]:
     """Count each process's restarts by its supervisor, and those of the supervisor itself, as after a reboot."""
     counts = Counter[str]()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from isles.ops.exit_codes import HOPELESS_CODES, WAIT_CODES
+from isles.ops.processes.exit_wait import ExitWait
 from isles.ops.processes.repeated_errors import REPEATS_MAX, RepeatedErrors
 from isles.proto.errors import (
     ManifestError,
@@ -57,8 +58,10 @@ class Child:
     is_running: bool = False
     is_done: bool = False
     """The child exited normally and needs no restart."""
+    exit_wait: ExitWait | None = None
+    """Set while the child's learner was in the run and no longer is."""
     has_left: bool = False
-    """The child's learner was in the run and no longer is."""
+    """The present process has left the run by itself, unlike one whose lease has expired."""
     started_at: float = 0.0
     ended_at: float = 0.0
     restart_at: float | None = None

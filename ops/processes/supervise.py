@@ -22,9 +22,11 @@ from typing import Final
 
 from isles.ops.exit_codes import RESTARTS, WAIT_CODES
 from isles.ops.monitor.client import operator_hello
+from isles.ops.monitor.processes import departed
 from isles.ops.processes.child import REFUSED_FOR, Child, describe_exit
 from isles.ops.processes.child_process import GroupGuard, count_oom_kills, hash_seed_variable
 from isles.ops.processes.error_events import ProcessError, has_own_error
+from isles.ops.processes.exit_guard import ExitGuard
 from isles.ops.processes.output import OutputRelay
 from isles.ops.processes.pipes import named_pipe
 from isles.ops.processes.repeated_errors import RepeatedErrors
@@ -200,7 +202,7 @@ class ProcessSupervisor:
             if code == 0 and not self._must_end:
                 self._ended_work = self._started_work
             is_done = code == 0 and not (self._holds and self._is_needed)
-            if is_done or self._must_end:
+            if (is_done and not child.failure) or self._must_end:
                 return 0 if code == -signal.SIGTERM else code
             child.name, child.restart_at = self._report.name, child.ended_at
             if not self._has_seen_work and child.ended_at - child.started_at >= PROGRESS_SECONDS:
@@ -209,7 +211,7 @@ class ProcessSupervisor:
             may_pass |= code == GpuUnavailableError.exit_code
             if self._needs_new_container(code):
                 child.restart_at = child.ended_at + GPU_PAUSE_SECONDS
-            elif RESTARTS.get(code) != "at once":
+            elif RESTARTS.get(code) != "at once" and not child.failure:
                 child.plan_restart(
                     code,
                     message,
@@ -293,10 +295,10 @@ class ProcessSupervisor:
             if self.is_stopping:  # the signal came while it started
                 process.terminate()
             output = OutputRelay(process.stdout.fileno(), self._logger, self._outbox, mark, events)
-            code = None
+            code, guard = None, ExitGuard(process, time.monotonic())
             while code is None:
                 self._exchange()
-                self._pause_if_useless(process)
+                self._stop_if_useless(guard)
                 self._had_link &= self._connection is not None and time.monotonic() - self._answered_at < LINK_SECONDS
                 code = process.poll()
                 output.poll(is_last=code is not None)
@@ -305,6 +307,9 @@ class ProcessSupervisor:
                     self._texts.pop("obstacle", None)
                 identify(self._logger, name=self._report.learner)
         child.ended_at, self._status = time.monotonic(), None
+        if guard.fault:
+            child.failure = f"{self._report.name} {guard.fault}"
+            return code, LocalText(output.start, ""), ""
         if code == -signal.SIGKILL and count_oom_kills() > oom_kills:
             text = OUTER_OOM_TEXT if self._process.role == "outer" else OOM_TEXT
             # A neighbour may have taken the memory, so it gets further tries.
@@ -312,13 +317,19 @@ class ProcessSupervisor:
         error = output.error if has_own_error(code) else ProcessError()
         return output.exit_code(code), LocalText(output.start, error.text, error.kind), error.traceback
 
-    def _pause_if_useless(self, process: subprocess.Popen[bytes]) -> None:
-        """Stop a process whose work nothing would merge. A worker keeps that work in its checkpoint."""
+    def _stop_if_useless(self, guard: ExitGuard) -> None:
+        """Stop a process whose work nothing would merge, and a script that hangs after its run.
+
+        A worker keeps its work in its checkpoint.
+        """
         status, may_pause = self._status, self._holds and self._process.role != "outer"
         lacks_outer = may_pause and status is not None and status.run and status.outer_failure is not None
         if (lacks_outer or self._has_run_changed) and not self._is_pausing:
             self._is_pausing = True
-            process.terminate()
+            guard.terminate()
+        is_final = status is not None and status.run_state is not None and bool(status.run_state.final_versions)
+        has_left = status is None or departed(status) >= {one.learner for one in status.learners}
+        guard.poll(time.monotonic(), is_over=is_final and self._process.script_version is not None, has_left=has_left)
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:
         self._stop_signal = number

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -72,6 +73,19 @@ def test_a_real_process_is_busy_only_while_it_moves_many_bytes():
             read(size)
             found.append(monitor.poll({"child": [pid]}, 10.0 * number))
     assert found == [{}, {"child": True}, {}, {"child": False}]
+
+
+@needs_linux
+def test_a_slow_upload_by_a_helper_program_is_a_sign_of_life():
+    monitor = ActivityMonitor()
+    with reader() as (_, read):
+        monitor.poll({"wrapper": [os.getpid()]}, 0.0)
+        read(40 << 20)  # the wrapper itself reads far less
+        assert monitor.poll({"wrapper": [os.getpid()]}, 10.0) == {"wrapper": True}
+    with reader() as (pid, read):
+        for now, size, active in ((20.0, 0, set()), (30.0, 1 << 17, {"child"}), (40.0, 0, set())):
+            read(size)
+            assert (monitor.poll({"child": [pid]}, now), monitor.active) == ({}, active)
 
 
 @needs_linux

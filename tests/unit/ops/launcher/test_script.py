@@ -1,10 +1,14 @@
 """What `isles up` passes to a user's script, what it refuses, and when it restarts it."""
 
+from itertools import count
+
 import pytest
 
 from isles.ops.cli import main
 from isles.ops.cli.options import load_config
+from isles.ops.follow.outcome import End, Finalized
 from isles.ops.launcher.restart_policy import (
+    Active,
     ChildExited,
     Finalize,
     Interrupted,
@@ -17,6 +21,7 @@ from isles.ops.launcher.restart_policy import (
 )
 from isles.ops.launcher.run_config import all_times
 from isles.ops.launcher.script import default_run_dir, plan_script
+from isles.ops.processes.exit_wait import BUSY_SECONDS_MAX, LEFT_SECONDS_MAX
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.config.timeouts import check_times
@@ -115,7 +120,7 @@ def after_the_budget(**is_live):
     policy = RestartPolicy.of([(one, "worker") for one in is_live], drain_seconds=9, stall_seconds=30, has_script=True)
     policy.start(0)
     policy.handle(Observed(1.0, 3, 0, is_live), 0)
-    return policy, [order for now in range(100) for order in policy.handle(Tick(), now)]
+    return policy, [order for now in range(100) for name in is_live for order in policy.handle(Active(name), now)]
 
 
 @pytest.mark.parametrize(
@@ -125,6 +130,48 @@ def test_a_script_that_has_left_a_finished_run_is_awaited(event, stopped):
     policy, orders = after_the_budget(a=False, b=True)
     assert (orders, policy.status) == ([], None)
     assert policy.handle(event, 100) == [Terminate(name) for name in stopped]
+
+
+@pytest.mark.parametrize(
+    ("lost", "active_until", "stopped_at", "words"),
+    [
+        ({"a"}, 0, 60, "did nothing for 1 min"),  # frozen in its training
+        ({"a"}, 9e9, BUSY_SECONDS_MAX, "still ran"),
+        ((), 0, 900, "did nothing for 15 min"),  # frozen while it saves
+        ((), 7200, 8100, "did nothing for 15 min"),
+        ((), 9e9, LEFT_SECONDS_MAX, "still ran"),
+    ],
+)
+def test_the_model_is_written_at_once_and_a_script_is_awaited_only_while_it_works(
+    lost, active_until, stopped_at, words
+):
+    policy = RestartPolicy.of([("a", "worker")], drain_seconds=60, stall_seconds=900, has_script=True)
+    policy.start(0)
+    final = Observed(1.0, 3, 0, {"a": False}, final_versions=(3,), lost=frozenset(lost))
+    assert [policy.handle(event, 0) for event in (final, Finalized(), final)] == [[Finalize()], [], []]
+    events = ((Active("a") if now <= active_until else Tick(), now) for now in count(0, 4))
+    assert next(now for event, now in events if policy.handle(event, now) == [Terminate("a")]) == stopped_at
+    assert policy.status == "finished"
+    assert words in policy.children["a"].failure
+
+
+def test_the_shutdown_awaits_an_early_export_and_repeats_one_that_failed():
+    policy = RestartPolicy.of([("a", "worker")], drain_seconds=9, stall_seconds=30, has_script=True)
+    policy.start(0)
+    assert policy.handle(Observed(1.0, 3, 0, {"a": False}, final_versions=(3,)), 0) == [Finalize()]
+    assert policy.handle(ChildExited("a", 0), 1) == []
+    assert policy.handle(Finalized("the disk is full"), 2) == [Finalize()]
+    assert policy.handle(Finalized(), 3) == [End("finished", "the budget is reached")]
+
+
+@pytest.mark.parametrize(("lost", "status"), [((), None), ({"a"}, "failed")])
+def test_a_script_that_leaves_before_the_budget_and_saves_is_no_stall(lost, status):
+    policy = RestartPolicy.of([("a", "worker")], drain_seconds=9, stall_seconds=30, has_script=True)
+    policy.start(0)
+    policy.handle(Observed(0.5, 3, 0, {"a": False}, lost=frozenset(lost)), 0)
+    for now in range(100):
+        policy.handle(Active("a"), now)
+    assert policy.status == status
 
 
 def test_a_script_that_ignores_the_budget_is_stopped():

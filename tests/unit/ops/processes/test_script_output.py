@@ -74,7 +74,8 @@ def test_a_supervisor_passes_on_every_event_and_the_exception(capfd, monkeypatch
     monkeypatch.setattr("isles.ops.processes.child.REPEATS_MAX", 1)
     process = Supervised([sys.executable, "-Pc", SCRIPT], "worker", script_version=str)
     logger = ListLogger()
-    assert (supervisor := ProcessSupervisor(process, logger)).run() == 1
+    supervisor = ProcessSupervisor(process, logger)
+    assert supervisor.run() == 1
     *events, failure = map(json.loads, capfd.readouterr().err.splitlines())
     assert (events, failure["event"]) == ([EVENT] * 14, "process.failed")
     _, event, fields = logger.records[-1]

@@ -1,0 +1,37 @@
+"""A supervisor, as under Compose, ends a frozen script, and `isles wait` does not wait for a frozen container."""
+
+import signal
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+
+from isles.ops.follow.waiting import wait_for_scripts
+from isles.ops.monitor.processes import SILENT_SECONDS
+from isles.ops.processes.exit_guard import IDLE_SECONDS, LEFT_IDLE_SECONDS, ExitGuard
+from isles.proto.messages import ProcessInfo, ProcessReport, Status
+from support.wait import WAIT_SECONDS
+
+
+@pytest.mark.parametrize(("has_left", "seconds"), [(False, IDLE_SECONDS), (True, LEFT_IDLE_SECONDS)])
+def test_a_frozen_script_is_killed_only_after_its_run(has_left, seconds, monkeypatch):
+    monkeypatch.setattr("isles.ops.monitor.activity._with_descendants", dict)  # hundreds of scans would be slow
+    with subprocess.Popen(["sh", "-c", "trap '' TERM; echo; exec sleep 600"], stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        process.send_signal(signal.SIGSTOP)
+        guard, now = ExitGuard(process, 0), 0
+        while not guard.fault:
+            guard.poll(now := now + 4, is_over=now >= 1000, has_left=has_left)
+        assert 1000 + seconds <= now <= 1008 + seconds  # its start may be seen as activity
+        assert process.poll() is None
+        for later in range(4, int(IDLE_SECONDS) + 8, 4):
+            guard.poll(now + later, is_over=True, has_left=has_left)
+        assert process.wait(WAIT_SECONDS) == -signal.SIGKILL
+
+
+@pytest.mark.parametrize(("silent_seconds", "has_ended"), [(1, True), (SILENT_SECONDS, False)])
+def test_a_script_is_awaited_while_its_supervisor_reports(silent_seconds, has_ended):
+    worker = ProcessInfo(report=ProcessReport(role="worker"), started_unix=0, seen_unix=99 - silent_seconds)
+    status = Status(run="r", broker_incarnation="ab" * 8, uptime_seconds=99, progress=1, unix=99, processes=(worker,))
+    poller, answers = SimpleNamespace(status=status, poll=lambda _: True), iter([True, True, True, False])
+    assert wait_for_scripts(poller, lambda: next(answers)) == has_ended
