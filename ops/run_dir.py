@@ -26,6 +26,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final, Literal, Self
 
+from isles.ops.crash import Crash
 from isles.ops.format import bytes_text
 from isles.proto.config.loader import FORMER_KEYS
 from isles.proto.config.settings import RunSettings
@@ -96,6 +97,7 @@ class Phase:
     text: str = ""
     """Why the run has ended."""
     unix: float = 0.0
+    crashes: tuple[Crash, ...] = ()
 
 
 class RunFolder:
@@ -285,8 +287,9 @@ class RunFolder:
         """Return None if no launcher has started the run, or the file is damaged."""
         try:
             found = json.loads(self.phase.read_text(encoding="utf-8"))
-            return Phase(found["name"], str(found["text"]), float(found["unix"]))
-        except OSError, ValueError, TypeError, KeyError:
+            name, crashes = found["name"], tuple(Crash(**one) for one in found.get("crashes", ()))
+            return Phase(name, str(found["text"]), float(found["unix"]), crashes)
+        except OSError, ValueError, TypeError, KeyError, AttributeError:
             return None
 
     def write_phase(self, phase: Phase) -> None:

@@ -945,7 +945,7 @@ class ProcessReport(Part):
     code: Annotated[int, Field(ge=-255, le=255)] = 0
     """The last exit code of an abandoned process, or minus the signal that ended it or stopped its supervisor."""
     text: Annotated[str, Field(max_length=PROCESS_TEXT_MAX), KeepsCommands] = ""
-    """Why it was abandoned."""
+    """Why it was abandoned. While it runs, its last crash, until it works again."""
     is_refused: bool = False
     """It was abandoned because a check has refused its script."""
     obstacle: Annotated[str, Field(max_length=PROCESS_TEXT_MAX), KeepsCommands] = ""

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -36,7 +37,9 @@ def build(name: str) -> click.Command:
         "--timeout", default=5.0, type=Timeout(), show_default=True, metavar="SECONDS", help="How long to wait."
     )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object; with --watch, one per line.")
-    @click.option("--check", "is_checking", is_flag=True, help="Exit with 1 if the verdict is critical.")
+    @click.option(
+        "--check", "is_checking", is_flag=True, help="Exit with 1 if the verdict is critical, or a process has crashed."
+    )
     def status(
         *,
         run: Path | None,
@@ -53,7 +56,8 @@ def build(name: str) -> click.Command:
         Also lists alerts, relays, fragments and metrics.
         For the full logs, use `isles tail`.
         Exits with 2 if the run is stopped before its end, with 5 if the broker does not reply, and otherwise with 0.
-        With --check, a critical verdict gives 1, and also ends --watch.
+        With --check, it exits with 1 for a critical verdict, and for a process that was given up or has not recovered
+        from a crash. Either also ends --watch.
         A failed run counts as critical while its broker runs, and as stopped afterwards.
         """
         from isles.ops.run_dir import RunFolder
@@ -72,9 +76,8 @@ def build(name: str) -> click.Command:
                     f"{error} For the stopped run here, use {advised('status', default)}."
                 ) from error
             if is_watching:
-                until = ("finished", "critical", "failed") if is_checking else ("finished",)
                 with suppress(KeyboardInterrupt):
-                    view = _watch(source, until, is_json=is_json)
+                    view = _watch(source, partial(_is_last, is_checking=is_checking), is_json=is_json)
             elif is_json:
                 click.echo(json.dumps(view_as_json(view), indent=2))
             else:
@@ -82,15 +85,27 @@ def build(name: str) -> click.Command:
         verdict = view.health.verdict
         if verdict == "failed":
             verdict = "critical" if view.is_live or is_watching else "stopped"
-        if is_checking and verdict == "critical":
+        if is_checking and verdict != "stopped" and (verdict == "critical" or _has_crash(view)):
             return 1
         return 2 if verdict == "stopped" and not is_watching else 0
 
     return status
 
 
-def _watch(source: RunSource, until: Collection[str], *, is_json: bool) -> RunView:
-    """Show views until the verdict is one of `until`, and return the last one."""
+def _has_crash(view: RunView) -> bool:
+    from isles.ops.monitor.crashes import CRASH_FINDINGS
+
+    return any(one.name in CRASH_FINDINGS for one in view.health.findings)
+
+
+def _is_last(view: RunView, *, is_checking: bool) -> bool:
+    verdict = view.health.verdict
+    is_faulty = verdict in ("critical", "failed") or (verdict != "stopped" and _has_crash(view))
+    return verdict == "finished" or (is_checking and is_faulty)
+
+
+def _watch(source: RunSource, until: Callable[[RunView], bool], *, is_json: bool) -> RunView:
+    """Show views up to the first that satisfies `until`, and return that."""
     from rich.console import Group
     from rich.live import Live
 
@@ -111,10 +126,10 @@ def _watch(source: RunSource, until: Collection[str], *, is_json: bool) -> RunVi
     return view
 
 
-def _views(source: RunSource, until: Collection[str]) -> Iterator[RunView]:
-    """Yield views through outages and restarts, until the verdict is one of `until` or the key is refused."""
+def _views(source: RunSource, until: Callable[[RunView], bool]) -> Iterator[RunView]:
+    """Yield views through outages and restarts, until one satisfies `until` or the key is refused."""
     yield (view := source.view)
-    while view.health.verdict not in until:
+    while not until(view):
         view = source.wait(view.revision, REDRAW_SECONDS)
         if isinstance(error := source.error, RefusedError):
             raise error

@@ -428,7 +428,8 @@ def render(view: ProgressView, now: float) -> RenderableType:
     if view.faults is not None:
         parts.append(_faults(view.faults, now))
     if view.run is not None:
-        parts += [_alert(line) for line in finding_lines(view.findings, view.run.unix, num_max=SHOWN_MAX)]
+        findings = [one for one in view.findings if f"{one.text} {one.remedy}" not in view.failures]
+        parts += [_alert(line) for line in finding_lines(findings, view.run.unix, num_max=SHOWN_MAX)]
     if waiting := _waiting_text(view) or _awaited_sites_text(view):
         parts.append(Text(waiting, style="dim"))
     if view.warned is not None:

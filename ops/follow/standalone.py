@@ -25,6 +25,7 @@ from isles.ops.monitor.processes import abandoned, restarts, running
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.monitor.view import RunView
 from isles.ops.processes.child import Child
+from isles.ops.run_dir import atomic_write
 from isles.proto.errors import UsageError
 from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
@@ -160,7 +161,7 @@ class StandaloneFollower:
         children = {
             one.learner: Child(one.learner, "worker", is_running=True)
             for one in run.learners
-            if one.state not in ("left", "gone")
+            if one.state not in ("left", "gone", "crashed", "failed")
         }
         view.regions = {one.learner: one.region for one in run.learners}
         view.activities = {}
@@ -172,7 +173,8 @@ class StandaloneFollower:
             )  # no ID yet
             if is_worker and name not in self._follower.live and ending is None:
                 view.activities[name] = "starting"
-            children[name] = Child(name, report.role, is_running, num_restarts=report.num_restarts, failure=report.text)
+            failure = "" if is_running else report.text
+            children[name] = Child(name, report.role, is_running, num_restarts=report.num_restarts, failure=failure)
         view.children = children
         view.awaited = "the model to be saved" if self._exporting else ending.awaited if ending else ""
         if self._summary is not None:
@@ -215,6 +217,8 @@ class StandaloneFollower:
                 # An earlier release, or a follower that failed to, has not copied the best model.
                 missing = [text for text in self._collect_best() if text not in stored.warnings]
                 self._show(stored.model_copy(update={"warnings": (*stored.warnings, *missing)}))
+            elif self._summary is not None:
+                self._add_warnings(self._summary, ending.end.warnings)
         elif not ending.awaited and (self._poller.record is not None or not self._follower.view.status):
             self._exporting = ending
             flags = ["--model-output", str(self._folder.model_dir), *self._request.export_flags]
@@ -242,6 +246,12 @@ class StandaloneFollower:
         self._save()
         self._folder.tidy()
         self._show(summary)
+
+    def _add_warnings(self, summary: Summary, warnings: Sequence[str]) -> None:
+        """Add to a written summary the scripts that have failed since, as while they saved."""
+        if new := [text for text in warnings if text not in summary.warnings]:
+            self._summary = summary.model_copy(update={"warnings": (*summary.warnings, *new)})
+            atomic_write(self._folder.summary, self._summary.model_dump_json(indent=2) + "\n")
 
     def _collect_best(self) -> list[str]:
         """Copy the evaluator's best model to the results. Return a warning if that fails."""

@@ -17,7 +17,7 @@ from isles.proto.errors import UsageError
 from isles.proto.runtime.clock import Clock
 
 POLL_SECONDS: Final = 1.0
-TOLD: Final = ("child.abandoned", "child.retrying")
+TOLD: Final = ("child.crashed", "child.abandoned", "child.retrying")
 """Alerts that are printed although they are not critical."""
 
 

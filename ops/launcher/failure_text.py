@@ -26,20 +26,22 @@ def host_remedy(child: Child, message: str) -> str:
     return next((remedy for sign, remedy in HOST_REMEDIES.items() if child.host and sign in message), "")
 
 
-def failure_text(child: Child, message: str, log: PurePath, *, has_finished: bool = False) -> str:
-    """Describe a child that was given up: the cause, the consequence and the remedy.
+def crash_texts(child: Child, log: PurePath, *, has_finished: bool = False, is_ending: bool = False) -> tuple[str, str]:
+    """Describe a child that has crashed or was given up: the cause, and then the consequence and the remedy.
 
-    `message` is the error. `has_finished` means that a script's run has spent its budget.
+    `has_finished` means that a script's run has spent its budget, and `is_ending` that the shutdown has begun.
     """
+    message, remedy = child.last_error, host_remedy(child, child.last_error if child.failure else child.crash.text)
     if child.role == "worker" and has_finished:
-        consequence, remedy = "The run's model is not affected, but the script's own files may be missing.", ""
-    elif child.role == "worker":
-        consequence = "It stays stopped until the run is resumed."
-        remedy = host_remedy(child, message)
-    else:
+        consequence = "The run's model is not affected, but the script's own files may be missing."
+    elif not child.failure:
+        consequence = "" if is_ending else "It is started again."
+    elif child.role == "evaluator":
         consequence = "Training is not affected, but there is no further validation, and no best or intermediate model."
         remedy = "Fix the error and resume the run, or add --no-evaluator."
         if child.last_code == OutOfMemoryError.exit_code:
             message, remedy = message.replace(OutOfMemoryError.remedy, ""), EVALUATOR_MEMORY_REMEDY
-    cause = f"{child.failure}: {message.rstrip('. ')}" if message else child.failure
-    return " ".join(filter(None, (f"{cause}.", consequence, remedy, f"More in {log}")))
+    else:
+        consequence = "It stays stopped until the run is resumed."
+    cause = ": ".join(filter(None, (child.failure, message))) if child.failure else child.crash.text
+    return f"{cause.rstrip('. ')}.", " ".join(filter(None, (consequence, remedy, f"More in {log}")))

@@ -370,13 +370,16 @@ class RestartPolicy:
             if self.status == "finished" and code not in (0, TERMINATED):
                 if child.role == "evaluator":
                     child.failure = f"{child.name} failed in the last validation ({describe_exit(code)})"
+                child.record_crash(code, event.message)
                 child.fail_if_refused(event.kind)  # in a worker's last check, or an evaluator's first
         elif code == 0 and child.role in DISPENSABLE:
             # A worker that is asked to leave also exits with 0. The run's progress decides whether it restarts.
             child.is_done = True
+            child.crash.clear()
         elif code == RestartError.exit_code and child.role == "worker" and not self.has_script:
             child.restart_at = now
         else:
+            child.record_crash(code, event.message)
             child.plan_restart(code, event.message, now, kind=event.kind)
 
     def _restart(self, child: Child, now: float) -> list[Instruction]:
@@ -409,6 +412,8 @@ class RestartPolicy:
             child = self.children[name]
             child.errors.observe_steps(observed.steps.get(name, 0), is_not_finite=name in observed.not_finite)
             child.errors.observe(observed.work[name], has_new_round=self.rounds > max(0, child.rounds_at_start))
+        for child in self.children.values():
+            child.observe_work(observed.work.get(child.name, 0.0) if child.role in DISPENSABLE else self.rounds, now)
         if self.status is not None:
             return
         if observed.progress < 1:

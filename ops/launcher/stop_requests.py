@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final, Self
 
 from isles.ops.format import seconds_text
-from isles.ops.launcher.restart_policy import BUSY_SECONDS_MAX
+from isles.ops.processes.exit_wait import BUSY_SECONDS_MAX
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UnreachableError, UsageError
 

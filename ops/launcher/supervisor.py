@@ -9,6 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, Self
 
+from isles.ops.crash import Crash
 from isles.ops.follow.ending import awaits_workers_validation
 from isles.ops.follow.event_command import HANGUP_SIGNALS
 from isles.ops.follow.follower import Follower
@@ -16,7 +17,7 @@ from isles.ops.follow.live import warning_line
 from isles.ops.follow.outcome import End
 from isles.ops.hosts.agent import Worker
 from isles.ops.launcher.child_logs import ChildLogs
-from isles.ops.launcher.failure_text import failure_text, host_remedy
+from isles.ops.launcher.failure_text import crash_texts, host_remedy
 from isles.ops.launcher.rank_group import RankProcesses
 from isles.ops.launcher.remote_workers import LOST, RemoteWorker, RemoteWorkers
 from isles.ops.launcher.restart_policy import (
@@ -40,11 +41,11 @@ from isles.ops.launcher.script import WorkerScript
 from isles.ops.launcher.step_notice import StepNotice
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
+from isles.ops.monitor.crashes import crash_findings
 from isles.ops.monitor.health import automatic_cycle_seconds
 from isles.ops.monitor.processes import departed
-from isles.ops.monitor.view import Finding
 from isles.ops.processes.activities import FIRST, SCRIPT, activity_after
-from isles.ops.processes.child import describe_exit
+from isles.ops.processes.child import DISPENSABLE, Child, describe_exit
 from isles.ops.processes.child_process import ChildProcess, hash_seed_variable
 from isles.ops.processes.error_events import ErrorReader, ProcessError, has_own_error
 from isles.ops.processes.worker_script import WorkerScriptProcess
@@ -190,11 +191,13 @@ class Supervisor:
         self._is_script_checked = False
         self._end: End | None = None
         self._phase = Phase("starting")
+        self._crashes: tuple[Crash, ...] = ()
         self._failed: set[str] = set()
         self._logs = ChildLogs({name: folder.log(name) for name in processes.commands})
         self._num_choices_shown = 0
         self._step_notice = StepNotice(self._view.tokens_per_epoch)
         self._began_at = self._written_at = self._logs_read_at = clock.now()
+        self._began_unix = clock.unix()
         self._is_state_refused = False
         self._is_refused = False
         self._wall_before = state.wall_seconds
@@ -207,7 +210,8 @@ class Supervisor:
             while self._end is None:
                 self._step()
             text = self._with_culprit(self._end.text)
-            return replace(self._end, text=text, warnings=(*self._view.failures, *self._host_warnings()))
+            warnings = (*self._view.failures, *self._crash_warnings(), *self._host_warnings())
+            return replace(self._end, text=text, warnings=warnings)
         except Exception as error:
             self._phase = Phase("failed", redact(str(error)))
             raise
@@ -239,10 +243,11 @@ class Supervisor:
             if self._policy.status != status:
                 self._note_end()
             self._note_failures()
+        self._note_crashes()
         self._note_wait()
         self._show()
         has_begun = self._view.tokens_per_second or self._policy.num_restarts or self._policy.awaited_learner
-        if self._phase.name == "starting" and has_begun:
+        if self._phase.name == "starting" and (has_begun or self._crashes):
             self._write_phase(Phase("running"))
         if self._clock.now() - self._written_at >= STATE_SECONDS:
             self._write_state()
@@ -406,18 +411,40 @@ class Supervisor:
         log = folder.errors(culprit) if self._processes.script else folder.log(culprit)  # a script prints its errors
         return text + (f": {output}" if output else "") + f" (more in {log})"
 
+    def _crash_of(self, child: Child) -> Crash:
+        log = self._folder.errors(child.name) if self._processes.script else self._folder.log(child.name)
+        has_finished = self._policy.has_script and self._policy.progress >= 1
+        text, remedy = crash_texts(child, log, has_finished=has_finished, is_ending=self._policy.status is not None)
+        unix = self._began_unix + (child.crash.at or child.started_at) - self._began_at
+        region = self._view.regions.get(child.name, "")
+        return Crash(child.name, child.role, region, text, remedy, unix, is_given_up=bool(child.failure))
+
+    def _note_crashes(self) -> None:
+        """Tell the status, the dashboard and the alerts which children have crashed, whenever that changes.
+
+        In the end, only the errors of workers and the evaluator still matter, since nothing has to be restarted.
+        """
+        children = (one for one in self._policy.children.values() if one.host != "removed")
+        faulty = [one for one in children if one.failure or one.crash.text]
+        if self._end is not None:
+            faulty = [one for one in faulty if one.failure or (one.crash.is_error and one.role in DISPENSABLE)]
+        if (crashes := tuple(map(self._crash_of, faulty))) != self._crashes:
+            self._crashes = self._poller.crashes = crashes
+            self._write_phase(self._phase)
+            self._follower.events.send_alerts(crash_findings(crashes))
+
     def _note_failures(self) -> None:
         """Report once each child that was given up. The one that failed the run is named in the run's error."""
         for name, child in self._policy.children.items():
             if child.failure and name not in self._failed and self._policy.status in (None, "finished"):
                 self._failed.add(name)
-                log = self._folder.errors(name) if self._processes.script else self._folder.log(name)
-                text = failure_text(
-                    child, child.last_error, log, has_finished=self._policy.has_script and self._policy.progress >= 1
-                )
+                text = _warning(self._crash_of(child))
                 self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
                 self._view.failures.append(text)
-                self._follower.events.send_alerts([Finding("child.abandoned", "warning", text, subjects=(name,))])
+
+    def _crash_warnings(self) -> list[str]:
+        """Describe the crashes that neither `_note_failures` nor the run's error has named."""
+        return [_warning(one) for one in self._crashes if one.name not in (*self._failed, self._policy.culprit)]
 
     def _note_wait(self) -> None:
         """Say why the run waits, whenever the reason changes."""
@@ -516,7 +543,7 @@ class Supervisor:
 
     def _write_phase(self, phase: Phase) -> None:
         self._phase = phase
-        self._folder.write_phase(replace(phase, unix=self._clock.unix()))
+        self._folder.write_phase(replace(phase, unix=self._clock.unix(), crashes=self._crashes))
 
     def _write_state(self) -> None:
         self._written_at = self._clock.now()
@@ -532,3 +559,7 @@ class Supervisor:
             self._is_state_refused = True
         else:
             self._is_state_refused = False
+
+
+def _warning(crash: Crash) -> str:
+    return f"{crash.text} {crash.remedy}"

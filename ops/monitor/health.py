@@ -9,8 +9,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from isles.ops.crash import Crash
 from isles.ops.format import counted, percent, seconds_text
-from isles.ops.monitor.processes import abandoned, running
+from isles.ops.monitor.crashes import crash_findings
+from isles.ops.monitor.processes import running
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.messages import LOSS_METRIC, RunState, Status
@@ -42,6 +44,8 @@ DATA_WAIT_STEPS_MIN: Final = 100
 LEVELS: Final = ("critical", "warning", "info")
 BLOCKING_ALERTS: Final = frozenset({"store.unavailable"})
 """Broker alerts during which no round can be committed."""
+MISSING_ROLES: Final = {"learners.missing": "worker", "outer.missing": "outer"}
+STARTING_TEXT: Final = "The run is starting. Its workers have not taken a step yet."
 CONTAINER_ID: Final = re.compile(r"[0-9a-f]{12}")
 """The host name that Docker gives a container."""
 BROKER_REMEDY: Final = (
@@ -53,22 +57,23 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     """Judge a view whose own `health` is not set yet."""
     validation = [Finding(one.name, "warning", one.text, one.remedy) for one in [losses.problem] if one]
     validation += _site_problems(view)
-    alerts = list(_alerts(view, status)) if view.is_live else []
+    alerts, crashes = list(_alerts(view, status)) if view.is_live else [], crash_findings(view.crashes)
     if status.has_ended:
         about_store = [one for one in alerts if one.name.startswith("store.")]
         is_merging = view.is_live and status.run_state is not None and not status.run_state.final_versions
         missing = [one for one in _missing_processes(view, status) if is_merging and one.name == "outer.missing"]
-        return Health("finished", _end_text(status), (*missing, *about_store, *validation))
+        return Health("finished", _end_text(status), (*missing, *crashes, *about_store, *validation))
     if not view.is_live:
         text = f"The run is stopped at {percent(view.progress)}."
         remedy = "Start it again with the same folder to resume. `isles tail` shows how it ended."
-        return Health("stopped", text, (Finding("run.stopped", "info", text, remedy), *validation))
+        return Health("stopped", text, (Finding("run.stopped", "info", text, remedy), *crashes, *validation))
     outages = [one for one in alerts if one.level == "critical"]
     if not view.run:
-        text = f"The broker at {view.place} has no run yet: the first worker starts one."
-        return Health("critical" if outages else "waiting", outages[0].text if outages else text, tuple(alerts))
+        faults = [*outages, *crashes]
+        text = faults[0].text if faults else f"The broker at {view.place} has no run yet: the first worker starts one."
+        return Health("critical" if faults else "waiting", text, tuple(alerts))
     if status.sites_awaited and not outages:
-        return Health("waiting", awaited_sites_text(status), tuple(alerts))
+        return Health("critical" if crashes else "waiting", awaited_sites_text(status), tuple(alerts))
     blockers = list(_missing_processes(view, status))
     problems = [
         *validation,
@@ -89,13 +94,30 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     if blockers and not is_troubled and not outages and not has_merged and age < START_SECONDS:
         return Health("waiting", f"The run is starting. {blockers[0].text}", tuple(problems))
     blockers = [*outages, *blockers, *_full_store(status)] or list(_overdue_rounds(status, trends))
-    located = (_with_hosts(one, view) for one in (*blockers, *problems))
+    causes = _causes(blockers, view.crashes)
+    named = {(one.name, one.subjects) for one in causes}
+    problems = [one for one in problems if (one.name, one.subjects) not in named]
+    located = (_with_hosts(one, view) for one in (*causes, *blockers, *problems))
     findings = tuple(sorted(located, key=lambda one: LEVELS.index(one.level)))
     if findings and findings[0].level != "info":
         return Health("critical" if blockers else "warning", findings[0].text, findings)
+    if all(one.state == "starting" for one in view.learners if one.state in WORKING_STATES):
+        return Health("waiting", STARTING_TEXT, findings)
     working = [region.num_working for region in view.regions if region.num_working]
     where = f"{counted(sum(working), 'worker')} in {counted(len(working), 'region')}"
     return Health("healthy", f"Training on {where}.", findings)
+
+
+def _causes(blockers: Sequence[Finding], crashes: Sequence[Crash]) -> list[Finding]:
+    """Return the crashes for which the run lacks workers or an outer. They come first, since they have the error."""
+    roles = {MISSING_ROLES.get(one.name) for one in blockers}
+    return [replace(one, level="critical") for one in crash_findings(one for one in crashes if one.role in roles)]
+
+
+def _start_advice(view: RunView, role: str, advice: str) -> str:
+    """Advise to start a process only if nothing is doing that already."""
+    is_restarted = any(one.role == role and not one.is_given_up for one in view.crashes)
+    return "Wait for the restart. If the error repeats, fix its cause." if is_restarted else advice
 
 
 def _with_hosts(finding: Finding, view: RunView) -> Finding:
@@ -170,7 +192,8 @@ def _num_working(view: RunView, status: Status) -> int:
 def _missing_required(view: RunView, status: Status) -> Iterator[Finding]:
     if (working := _num_working(view, status)) < status.num_required:
         text = f"Rounds wait: {working} of {status.num_required} required workers are live."
-        yield Finding("learners.missing", "critical", text, "Start more workers, or lower outer.require_learners.")
+        remedy = _start_advice(view, "worker", "Start more workers, or lower outer.require_learners.")
+        yield Finding("learners.missing", "critical", text, remedy)
 
 
 def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
@@ -180,14 +203,14 @@ def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
             "Start workers, with `isles worker` or `docker compose up --detach`. If they are running, check their "
             f"logs and run {advised('doctor')} on their machines."
         )
-        yield Finding("learners.missing", "critical", "No worker is training.", remedy)
+        yield Finding("learners.missing", "critical", "No worker is training.", _start_advice(view, "worker", remedy))
     left = {lease.fragment: lease.expires_seconds for lease in status.leases}
     # A released lease has exactly 0 s left. That is normal while outers hand fragments to each other.
     expired = [fragment for fragment, seconds in left.items() if seconds < -TAKEOVER_SECONDS]
     if expired or not any(left.values()):
         which = f" {len(expired)} of the {len(left)} fragments" if 0 < len(expired) < len(left) else ""
         remedy = f"Start {advised('outer')}, or check its log. Workers keep their work until it is merged."
-        yield Finding("outer.missing", "critical", f"No outer is merging{which}.", remedy)
+        yield Finding("outer.missing", "critical", f"No outer is merging{which}.", _start_advice(view, "outer", remedy))
 
 
 def _full_store(status: Status) -> Iterator[Finding]:
@@ -278,14 +301,12 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
             remedy = "Check the relay and its link. Its workers train on for a while, or connect directly."
             names, since = tuple(one.relay for one in region.relays), max(one.last_seen_unix for one in region.relays)
             yield Finding("relay.silent", "warning", text, remedy, names, since)
-    for process in abandoned(status):
-        report, remedy = process.report, "It stays stopped. Fix the cause, and start it again."
-        text = f"{report.text.rstrip('. ')}."
-        yield Finding("child.abandoned", "warning", text, remedy, (report.name,), process.seen_unix)
+    yield from crash_findings(view.crashes)
     for report in dict.fromkeys(one.report for one in running(status) if one.report.obstacle):
         text, remedy = f"{report.name} cannot start yet: {report.obstacle}", "It keeps trying."
         yield Finding("child.retrying", "warning", text, remedy, (report.name,))
-    for alert in status.warnings:
+    repeats = {("child.crashing", one.name) for one in view.crashes}
+    for alert in (one for one in status.warnings if (one.name, one.subject) not in repeats):
         text, remedy = Alert.from_info(alert)
         is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) <= 1
         subjects = (alert.subject,) if alert.subject else ()

@@ -8,7 +8,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from isles.ops.monitor.crashes import crash_findings
 from isles.ops.monitor.end_rules import SETTLE_SECONDS, Finishing, decide, ended_situation, unfinished_situation
+from isles.ops.monitor.health import STARTING_TEXT
 from isles.ops.monitor.processes import running
 from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.view import Finding, Health, RunView
@@ -29,10 +31,12 @@ def with_phase(view: RunView, phase: Phase) -> RunView:
     if phase.name not in ("failed", "script ended"):
         return view
     about_model = tuple(one for one in view.health.findings if one.name.startswith(("validation.", "store.")))
-    health = Health("finished", f"{phase.text.capitalize()}.", about_model)
+    others = (one for one in crash_findings(view.crashes) if one.text.rstrip(". ") not in phase.text)
+    findings = (*others, *about_model)
+    health = Health("finished", f"{phase.text.capitalize()}.", findings)
     if phase.name == "failed":
         summary = f"{phase.text.rstrip('. ')}."
-        health = Health("failed", summary, (Finding("run.failed", "critical", summary, FAILURE_REMEDY), *about_model))
+        health = Health("failed", summary, (Finding("run.failed", "critical", summary, FAILURE_REMEDY), *findings))
     return with_health(view, health)
 
 
@@ -46,7 +50,7 @@ def _as_starting(view: RunView) -> RunView:
     findings = tuple(one for one in view.health.findings if one.name not in ABSENT_AT_START)
     if view.health.verdict != "critical" or any(one.level == "critical" for one in findings):
         return view
-    health = Health("waiting", "The run is starting. Its workers have not taken a step yet.", findings)
+    health = Health("waiting", STARTING_TEXT, findings)
     return with_health(view, health)
 
 
@@ -79,7 +83,7 @@ def reported_phase(view: RunView) -> Phase:
 def _is_starting(status: Status) -> bool:
     """Return whether all workers have been started recently, and none has crashed or taken a step."""
     workers = [one for one in running(status) if one.report.role == "worker"]
-    if not workers or status.outer_failure or any(one.report.num_restarts for one in workers):
+    if not workers or status.outer_failure or any(one.report.num_restarts or one.report.text for one in workers):
         return False
     began_unix = min(one.started_unix for one in workers)
     has_trained = any(one.is_live and one.steps and one.last_seen_unix >= began_unix for one in status.learners)

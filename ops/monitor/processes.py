@@ -13,11 +13,11 @@ SILENT_SECONDS: Final = 30.0
 """A supervisor reports every second. After this long without a report, it was killed or cut off."""
 
 
-def running(status: Status) -> list[ProcessInfo]:
+def running(status: Status, *, with_outers: bool = False) -> list[ProcessInfo]:
     """Return the processes that run, or will be restarted. A broker that has just started gives all time to report."""
     return [
         one
-        for one in status.processes
+        for one in (*status.processes, *(status.outers if with_outers else ()))
         if one.report.state == "running" and min(status.unix - one.seen_unix, status.uptime_seconds) < SILENT_SECONDS
     ]
 

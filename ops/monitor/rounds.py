@@ -57,7 +57,7 @@ def rounds_view(status: Status, health: Health | None = None, recent_waiting: fl
         return RoundsView(min(versions), stragglers=stragglers)
     write_seconds = status.store.write_seconds if status.store else 0.0
     if health is not None and health.verdict == "critical":
-        limit = OUTAGES.get(health.findings[0].name, "an outage")
+        limit = next((OUTAGES[one.name] for one in health.findings if one.name in OUTAGES), "an outage")
     else:
         limit = _limit(times, recent_waiting, max(versions), costs, stragglers, write_seconds)
     return RoundsView(

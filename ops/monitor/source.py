@@ -11,8 +11,10 @@ from typing import Final, NamedTuple, Self
 
 from isles.brokers.core.ledger import run_record
 from isles.brokers.store.places import query_index
+from isles.ops.crash import Crash
 from isles.ops.format import seconds_text
 from isles.ops.monitor.client import BrokerEndpoint, key_in
+from isles.ops.monitor.crashes import crash_findings
 from isles.ops.monitor.health import START_SECONDS, unreachable
 from isles.ops.monitor.launcher_events import LauncherEvents
 from isles.ops.monitor.phases import is_outdated, reported_phase, with_phase
@@ -88,7 +90,7 @@ class RunSource:
         assert self._folder is not None
         self._folder.poll()
         try:
-            view = read_stored_run(self._folder.path)
+            view = self._folder.read_stored()
         except IslesError:  # no broker has made a store
             view = replace(self._last, is_live=False)
         self._publish(view)
@@ -142,6 +144,7 @@ class RunSource:
             self._follow(self._folder)
         if (link := self._link) is None:
             return
+        link.poller.crashes = self._crashes
         while not self._closed.is_set():
             is_new = link.poller.poll(SLICE_SECONDS)
             link.poller.raise_failure(link.endpoint.address)
@@ -153,12 +156,20 @@ class RunSource:
         if (silent := time.monotonic() - link.poller.answered_at) >= UNREACHABLE_SECONDS:
             self._publish_silence(link.endpoint.address, silent)
 
+    @property
+    def _crashes(self) -> tuple[Crash, ...]:
+        phase = self._folder.phase_of(self._last) if self._folder else None
+        return phase.crashes if phase else ()
+
     def _publish_silence(self, address: str, seconds: float) -> None:
         text = f"The broker at {address} has not answered for {seconds_text(seconds)}."
         remedy = f"Check that it is running, or run {advised('doctor')}. Workers keep their work until it is back."
-        health = self._last.health if self._last.health.verdict == "finished" else unreachable(text, remedy)
+        silence = unreachable(text, remedy)
+        health = self._last.health if self._last.health.verdict == "finished" else silence
         if self._awaits_broker():
             health = Health("waiting", f"Waiting for the broker at {address} to start.")
+        if self._crashes and health.verdict != "finished":  # that of the broker says why it is silent
+            health = replace(silence, findings=(*crash_findings(self._crashes), *silence.findings))
         self._publish(replace(self._last, health=health, is_live=False, eta_seconds=None))
 
     def _awaits_broker(self) -> bool:
@@ -178,7 +189,7 @@ class RunSource:
         if self._link is not None and self._link.endpoint != endpoint:
             self._disconnect()
         if not folder.is_running:
-            self._publish(read_stored_run(folder.path, wants_newest=self._wants_newest))
+            self._publish(folder.read_stored(wants_newest=self._wants_newest))
         elif endpoint is not None and self._link is None:
             self._link = self._connect(endpoint)
             if self._last.status is not None and self._awaits_broker():  # replaces the end of the last start at once
@@ -257,6 +268,12 @@ class _Folder:
         if self.phase is None or self.is_launched:
             return self.phase
         return None if self.phase.name == "starting" or is_outdated(self.phase, view) else self.phase
+
+    def read_stored(self, *, wants_newest: bool = False) -> RunView:
+        """Read the store, and add the launcher's crashes unless the run has gone on since."""
+        crashes = self.phase.crashes if self.phase else ()
+        view = read_stored_run(self.path, wants_newest=wants_newest, crashes=crashes)
+        return read_stored_run(self.path, wants_newest=wants_newest) if crashes and not self.phase_of(view) else view
 
     def _has_broker(self) -> bool:
         """Tell a broker from a command that reads the store: only a broker writes its address after locking."""

@@ -8,6 +8,9 @@ client: `wait` raises the error, and callers of `poll` find it in `refusal`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from isles.ops.crash import Crash
 from isles.ops.monitor.client import BrokerEndpoint, operator_hello
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.view import RunView
@@ -66,6 +69,8 @@ class StatusPoller:
         """The run record, once the reply to `ask_record` has arrived."""
         self.refusal: Refused | None = None
         """The broker's refusal of this client, if any."""
+        self.crashes: Sequence[Crash] = ()
+        """What the run's launcher has seen. The caller sets it for the next views."""
         self._error_text: str | None = None
 
     @property
@@ -137,7 +142,7 @@ class StatusPoller:
         if is_restarted or not self._builder.take(status):
             self._due_at = self._clock.now()
             return False
-        self.view, self.curve = self._builder.build(status), self._builder.losses
+        self.view, self.curve = self._builder.build(status, crashes=self.crashes), self._builder.losses
         self.reports = tuple(report for report in self._builder.reports if report.seq > self._last_seq)
         self._last_seq = self._builder.request().reports_after
         self.status_asked_at, self.status_at = self._asked_at, self._clock.now()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ from isles.brokers.monitoring.processes import TAKEOVER_SECONDS, Processes
 from isles.brokers.monitoring.recorder import read_telemetry, start_time
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.places import query_index
+from isles.ops.crash import Crash
 from isles.ops.monitor.view import RunView
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.errors import StoreError
@@ -34,12 +36,12 @@ NO_BROKER: Final = "0" * 16
 """The broker incarnation in the status of a stored run."""
 
 
-def read_stored_run(folder: Path, *, wants_newest: bool = False) -> RunView:
+def read_stored_run(folder: Path, *, wants_newest: bool = False, crashes: Sequence[Crash] = ()) -> RunView:
     """Read a run folder or store. Raises UsageError if it is neither, or StoreError if it is damaged."""
 
     def read(index: Index) -> RunView:
         try:
-            return view_of_index(index, str(folder), wants_newest=wants_newest)
+            return view_of_index(index, str(folder), wants_newest=wants_newest, crashes=crashes)
         except (sqlite3.Error, DamagedEntryError, ValueError) as error:
             raise StoreError(
                 f"Cannot read the index of {folder} ({type(error).__name__}). Run {advised('check')} on it, or "
@@ -49,7 +51,7 @@ def read_stored_run(folder: Path, *, wants_newest: bool = False) -> RunView:
     return query_index(folder, read)
 
 
-def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> RunView:
+def view_of_index(index: Index, place: str, *, wants_newest: bool = False, crashes: Sequence[Crash] = ()) -> RunView:
     """Build the view. With `wants_newest`, read only the last page of reports, as a broker would send it."""
     builder, stored = ViewBuilder(place), read_telemetry(index)
     record, heads, learners = ledger.run_record(index), index.heads(), _learners(index)
@@ -99,7 +101,7 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False) -> Ru
     if record is not None and (end := stored_end(index, record)) is not None:
         state = end.run_state(heads).changed(patience=validations.patience, budget_cuts=record.budget_cuts)
         status = with_end(status, record, state)
-    return builder.build(status, is_live=False)
+    return builder.build(status, is_live=False, crashes=crashes)
 
 
 def _learners(index: Index) -> tuple[LearnerInfo, ...]:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
+from isles.ops.crash import Crash
 from isles.proto.messages import RelayInfo, Status, SyncInfo, Totals
 
 Verdict = Literal["healthy", "warning", "critical", "waiting", "finished", "failed", "stopped", "unreachable"]
@@ -17,9 +18,11 @@ Verdict = Literal["healthy", "warning", "critical", "waiting", "finished", "fail
 `failed`: its launcher or follower has given it up. Only a `RunSource` knows that.
 """
 
-LearnerState = Literal["starting", "training", "draining", "stalled", "silent", "quarantined", "left", "gone"]
+LearnerState = Literal[
+    "starting", "training", "draining", "stalled", "silent", "quarantined", "crashed", "failed", "left", "gone"
+]
 """`stalled`: heartbeats without work. `silent`: no heartbeats. `left`: a clean exit. `gone`: silent for a long time,
-or absent for an unknown reason.
+or absent for an unknown reason. `crashed`: it has died, and does not train again yet. `failed`: it was given up.
 """
 WORKING_STATES: Final[frozenset[LearnerState]] = frozenset({"starting", "training", "draining"})
 
@@ -318,6 +321,7 @@ class RunView:
     """Further sites that must join before the first step."""
     workers: tuple[WorkerShare, ...] = ()
     """The largest share first."""
+    crashes: tuple[Crash, ...] = ()
 
     def expects(self, learner: LearnerView) -> bool:
         """Return whether a learner counts in "3 of 4 working". A silent one does not during ordinary churn."""

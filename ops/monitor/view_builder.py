@@ -9,6 +9,8 @@ from typing import Final
 from isles.brokers.core.status import REPORTS_MAX
 from isles.brokers.monitoring.history import add_sample
 from isles.brokers.monitoring.timeline import add_entries
+from isles.ops.crash import Crash
+from isles.ops.monitor.crashes import reported_crashes
 from isles.ops.monitor.data_sources import data_sources
 from isles.ops.monitor.event_text import describe_entry
 from isles.ops.monitor.health import assess
@@ -121,14 +123,18 @@ class ViewBuilder:
             elif len(self._not_finite) < 2 * METRICS_MAX or name in (LOSS_METRIC, LOSS_NAME):  # clients choose names
                 self._not_finite.add(name)
 
-    def build(self, status: Status, *, is_live: bool = True) -> RunView:
-        """Build the view at the time of `status`, whose own reports, samples and events have been added."""
+    def build(self, status: Status, *, is_live: bool = True, crashes: Sequence[Crash] = ()) -> RunView:
+        """Build the view at the time of `status`, whose own reports, samples and events have been added.
+
+        `crashes` are those that a launcher has seen. The status has those of the supervisors.
+        """
+        crashes = (*crashes, *reported_crashes(status))
         trends, totals, page = Trends(self._samples, len(status.fragments)), status.totals, status.telemetry
         is_over = status.has_ended and not any(site.num_live for site in status.sites)
         if is_over and self._site_curves.add_mean(status.sites):  # without the sites that are away
             self._history = None
         history = self._history = self._history or self._site_curves.added_to(trends.history(self._evaluations))
-        regions = _regions(status, self._events, is_live=is_live)
+        regions = _regions(status, self._events, crashes, is_live=is_live)
         is_active = not status.has_ended and any(region.num_working for region in regions)
         merged_unix = max((head.committed_unix for head in status.fragments if head.version), default=None)
         view = RunView(
@@ -163,6 +169,7 @@ class ViewBuilder:
             site_mean=site_mean(status),
             sites_awaited=status.sites_awaited,
             workers=worker_shares(status),
+            crashes=crashes,
         )
         self._trend.best_point = status.best.point_round if status.best else None
         self._trend.token_unit = status.token_unit
@@ -188,11 +195,14 @@ class ViewBuilder:
         return Trends(samples, len(rollback.versions))
 
 
-def _regions(status: Status, events: Sequence[TimelineEvent], *, is_live: bool) -> tuple[RegionView, ...]:
+def _regions(
+    status: Status, events: Sequence[TimelineEvent], crashes: Sequence[Crash], *, is_live: bool
+) -> tuple[RegionView, ...]:
     activity = {one.learner: one for one in status.telemetry.learners} if status.telemetry else {}
     alerts = {(one.name, one.subject) for one in status.warnings}
     shares = {one.learner: one for one in worker_shares(status)}
     resuming = _resuming(status, events)
+    crashed = {one.name: one for one in crashes if one.role == "worker"}
     members: dict[str, list[LearnerView]] = {relay.facts.region: [] for relay in status.relays if not relay.has_left}
     for info in sorted(status.learners, key=lambda one: (len(one.learner), one.learner)):
         known = activity.get(info.learner)
@@ -200,8 +210,20 @@ def _regions(status: Status, events: Sequence[TimelineEvent], *, is_live: bool) 
         state: LearnerState = "left" if presence == "left" else "gone"
         if is_live:
             state = _state(info, presence, alerts, resuming, status)
+        state = _after_crash(state, crashed.pop(info.learner, None))
         members.setdefault(info.region, []).append(_learner(info, known, shares.get(info.learner), state, status))
+    for crash in crashed.values():  # which have never joined
+        members.setdefault(crash.region, []).append(LearnerView(crash.name, crash.region, _after_crash("gone", crash)))
     return tuple(_region(name, learners, status) for name, learners in sorted(members.items()))
+
+
+def _after_crash(state: LearnerState, crash: Crash | None) -> LearnerState:
+    """A worker that has crashed counts as working only once it takes steps again."""
+    if crash is None or state == "quarantined":
+        return state
+    if crash.is_given_up:
+        return "failed"
+    return state if state == "training" else "crashed"
 
 
 def _region(name: str, learners: Sequence[LearnerView], status: Status) -> RegionView:

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from isles.ops.exit_codes import HOPELESS_CODES, WAIT_CODES
+from isles.ops.processes.crash_record import CrashRecord
 from isles.ops.processes.exit_wait import ExitWait
-from isles.ops.processes.repeated_errors import REPEATS_MAX, RepeatedErrors
+from isles.ops.processes.repeated_errors import REPEATS_MAX, UNCOUNTED_CODES, RepeatedErrors
 from isles.proto.errors import (
     ManifestError,
     ManifestMismatchError,
@@ -70,6 +71,7 @@ class Child:
     """Consecutive crashes since the last healthy period."""
     num_refusals: int = 0
     errors: RepeatedErrors = field(default_factory=RepeatedErrors)
+    crash: CrashRecord = field(default_factory=CrashRecord)
     is_progress_known: bool = False
     """`errors` is told of this child's progress, as it always is for a worker or the evaluator."""
     rounds_at_start: int = -1
@@ -134,6 +136,17 @@ class Child:
             self.restart_at = now + BACKOFF_SECONDS[min(self.num_crashes, len(BACKOFF_SECONDS)) - 1]
             return
         self.failure = f"{self.name} {reason}"
+
+    def record_crash(self, code: int, message: str) -> None:
+        """Record the exit at `ended_at`, unless it was a normal one."""
+        if code:
+            text = f"{self.name} died ({describe_exit(code)})" + (f": {message}" if message else "")
+            is_error = code not in UNCOUNTED_CODES | WAIT_CODES
+            self.crash.add(text, self.ended_at, self.ended_at - self.started_at, is_error=is_error)
+
+    def observe_work(self, work: float, now: float) -> None:
+        """Forget the last crash if this number, which grows with the child's work, shows that it has recovered."""
+        self.crash.observe(work, now - self.started_at if self.is_running else 0.0)
 
     def fail_if_refused(self, kind: str) -> bool:
         """Give the child up if an error of this class is a refusal of its script, and return whether it is."""

@@ -200,6 +200,7 @@ class ProcessSupervisor:
             if self._holds and code in (0, RefusedError.exit_code):
                 self._wait(self._is_informed)
             if code == 0 and not self._must_end:
+                self._texts.pop("text", None)
                 self._ended_work = self._started_work
             is_done = code == 0 and not (self._holds and self._is_needed)
             if (is_done and not child.failure) or self._must_end:
@@ -241,6 +242,10 @@ class ProcessSupervisor:
         death = replace(cause, heading=describe_exit(code))
         self._texts = {"obstacle": cause if cause.text else death} if may_pass else {}
         is_crash = not (may_pass or code == 0 or code in WAIT_CODES or RESTARTS.get(code) == "at once")
+        if is_crash:
+            self._child.crash.clear()
+            self._child.record_crash(code, "")  # without the error, which must pass the filter
+            self._texts["text"] = replace(cause, heading=self._child.crash.text)
         line = LogLine(level="error" if is_crash else "warning", event="child.died", is_crash=is_crash)
         self._outbox.add(line.changed(traceback=traceback), death)
 
@@ -273,7 +278,7 @@ class ProcessSupervisor:
         A script logs into the pipe `log_file`, whose reading end is `events`.
         """
         child, command, oom_kills = self._child, self._process.command, count_oom_kills()
-        child.started_at, self._has_seen_work = time.monotonic(), False
+        child.started_at, child.is_running, self._has_seen_work = time.monotonic(), True, False
         self._had_link, self._answered_at, self._first_broker = True, child.started_at, ""
         mark, self._started_work, self._ended_work = secrets.token_hex(8), self._work, ""
         variables = {MARK_VARIABLE: mark} | ({HELD_VARIABLE: self._first_store} if self._holds else {})
@@ -306,7 +311,7 @@ class ProcessSupervisor:
                 if output.is_at_work:
                     self._texts.pop("obstacle", None)
                 identify(self._logger, name=self._report.learner)
-        child.ended_at, self._status = time.monotonic(), None
+        child.ended_at, child.is_running, self._status = time.monotonic(), False, None
         if guard.fault:
             child.failure = f"{self._report.name} {guard.fault}"
             return code, LocalText(output.start, ""), ""
@@ -314,8 +319,8 @@ class ProcessSupervisor:
             text = OUTER_OOM_TEXT if self._process.role == "outer" else OOM_TEXT
             # A neighbour may have taken the memory, so it gets further tries.
             return IslesError.exit_code, LocalText(output.start, text), ""
-        error = output.error if has_own_error(code) else ProcessError()
-        return output.exit_code(code), LocalText(output.start, error.text, error.kind), error.traceback
+        cause = output.error if has_own_error(code) else ProcessError()
+        return output.exit_code(code), LocalText(output.start, cause.text, cause.kind), cause.traceback
 
     def _stop_if_useless(self, guard: ExitGuard) -> None:
         """Stop a process whose work nothing would merge, and a script that hangs after its run.
@@ -434,6 +439,9 @@ class ProcessSupervisor:
         if work:
             self._has_seen_work = True
             errors.observe(max(work), has_new_round=False)
+        self._child.observe_work(max(work, default=0.0), time.monotonic())
+        if not (self._child.crash.text or self._child.failure):
+            self._texts.pop("text", None)
 
 
 def _is_outage(role: ProcessRole, code: int, error: str) -> bool:

@@ -44,10 +44,10 @@ TABLE_HEAD_LINES: Final = 4
 STYLES: Final = {
     **dict.fromkeys(("healthy", "finished", "training"), "green"),
     **dict.fromkeys(("warning", "stalled", "stopped"), "yellow"),
-    **dict.fromkeys(("critical", "failed", "error", "unreachable", "silent", "quarantined"), "red"),
+    **dict.fromkeys(("critical", "failed", "error", "unreachable", "silent", "quarantined", "crashed"), "red"),
     **dict.fromkeys(("left", "gone"), "dim"),
 }
-PROBLEM_STATES: Final = frozenset({"stalled", "quarantined"})
+PROBLEM_STATES: Final = frozenset({"stalled", "quarantined", "crashed", "failed"})
 VANISHED_STATES: Final = frozenset({"silent", "left", "gone"})
 VANISHED_SHOWN: Final = 3
 ENDED_SHOWN: Final = 16

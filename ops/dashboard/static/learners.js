@@ -5,7 +5,9 @@ import { ago, amount, capitalised, counted, duration, NOT_FINITE, number, percen
 import { isLost } from "./marks.js";
 import { hasEnded } from "./overview.js";
 
-const TONES = { silent: "bad", quarantined: "bad", stalled: "warn", training: "good", starting: "info", draining: "info" };
+const TONES = {
+  silent: "bad", quarantined: "bad", crashed: "bad", failed: "bad", stalled: "warn", training: "good", starting: "info", draining: "info",
+};
 const RANKS = { bad: 0, warn: 1, good: 2, info: 2, idle: 3 };
 const ROWS = 16; // shared by the regions until one is expanded: about one screen
 const VANISHED_ROWS = 3; // for the learners of a region that vanished last, while any learner is live

@@ -15,6 +15,7 @@ const VERDICTS = {
   disconnected: ["Disconnected", "idle"],
 };
 const LEVELS = { info: "info", warning: "warn", critical: "bad" };
+const CRASHES = ["child.crashed", "child.abandoned"];
 const YEAR_SECONDS = 365 * 86400;
 
 export const hasEnded = ({ health }) => ["finished", "failed", "stopped"].includes(health.verdict);
@@ -22,7 +23,8 @@ export const isActive = (state) => state.is_live && !hasEnded(state);
 
 export function showOverview(state) {
   const { verdict, summary, findings } = state.health;
-  const [label, tone] = VERDICTS[verdict];
+  const hasCrash = findings.some(({ name }) => CRASHES.includes(name));
+  const [label, tone] = verdict === "finished" && hasCrash ? ["Finished with errors", "warn"] : VERDICTS[verdict];
   document.title = [label, state.run && percent(state.progress), state.name, "isles"].filter(Boolean).join(" · ");
   document.body.classList.toggle("outdated", verdict === "unreachable" || verdict === "disconnected");
   byId("health").className = `card ${tone}`;

@@ -553,3 +553,17 @@ def test_a_refused_copy_fails_the_run_unless_it_started_in_mid_run(error: str, i
         harness.handle(ChildExited("us-0", -9))
     harness.handle(ChildExited("us-0", 1, "This worker differs.", error))
     assert (harness.policy.status, harness.policy.culprit) == ((None, "") if is_late else ("failed", "us-0"))
+
+
+@pytest.mark.parametrize(("code", "num_crashes", "seconds"), [(1, 1, 4), (-9, 2, 4), (1, 2, 240)])
+def test_a_crash_is_shown_until_the_worker_has_proved_to_work(harness, code, num_crashes, seconds):
+    for _ in range(num_crashes):
+        harness.observes_steps(harness.now)
+        harness.fails("us-0", code)
+    crash, crashed_at = harness.policy.children["us-0"].crash, harness.now
+    harness.observes_steps(harness.now)  # the last contribution of the process that has crashed
+    assert crash.text.endswith("): bad shape")
+    while crash.text:
+        harness.wait(4)
+        harness.observes_steps(harness.now)
+    assert harness.now - crashed_at == seconds
