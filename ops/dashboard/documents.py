@@ -18,6 +18,7 @@ def state_document(view: RunView) -> dict[str, Any]:
         **_scalars(view),
         "health": {**_scalars(view.health), "findings": [_scalars(one) for one in view.health.findings]},
         "totals": view.totals.model_dump(mode="json"),
+        "traffic": view.traffic._asdict(),
         "sync": [part._asdict() for part in (*rounds, *describe_sync(view.sync), *shares)],
         "not_finite": sorted(view.not_finite),
         "regions": [_region(one, view) for one in view.regions],

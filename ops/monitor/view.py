@@ -166,6 +166,13 @@ class SiteMean:
     """Sentences on what the means lack or mix."""
 
 
+class Traffic(NamedTuple):
+    """The bytes of payload that the broker has received and sent."""
+
+    up: int
+    down: int
+
+
 class Point(NamedTuple):
     unix: float
     tokens: float
@@ -328,6 +335,13 @@ class RunView:
         if learner.state == "silent":
             return not any((one.name, one.level) == ("learner.silent", "info") for one in self.health.findings)
         return learner.state not in ("left", "gone")
+
+    @property
+    def traffic(self) -> Traffic:
+        """The figures of the summary: those of the bill, or else the totals of a run that began without one."""
+        bill = self.status.telemetry.bill if self.status and self.status.telemetry else None
+        counts = self.totals if bill is None or bill.is_partial else bill
+        return Traffic(counts.bytes_up, counts.bytes_down)
 
     @property
     def num_learners_peak(self) -> int:

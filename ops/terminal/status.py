@@ -222,7 +222,7 @@ def _totals(view: RunView, status: Status) -> Text:
         f"{_settings_line(status.settings_epoch)}{undone}"
         f"{counted(totals.merged, 'contribution')} merged, {sum(status.num_pending.values())} pending, "
         f"{totals.rejected} rejected, {totals.expired} expired{unused}\n"
-        f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down{wire if totals.merged else ''}"
+        f"{bytes_text(view.traffic.up)} up, {bytes_text(view.traffic.down)} down{wire if totals.merged else ''}"
     )
 
 

@@ -10,7 +10,7 @@ import pytest
 from isles.ops.dashboard.service import Dashboard
 from isles.ops.monitor.event_text import describe_entry
 from isles.ops.monitor.view import Health, History, LearnerView, Point, RegionView, RunView
-from isles.proto.messages import RelayFacts, RelayInfo, TimelineEntry, Totals
+from isles.proto.messages import Bill, RegionBill, RelayFacts, RelayInfo, Status, Telemetry, TimelineEntry, Totals
 from support.page import open_page
 
 pytestmark = pytest.mark.long
@@ -20,6 +20,10 @@ PLOTS = "return [...document.querySelectorAll('#loss-charts .plot')].map((plot) 
 FILLED = """return [...document.querySelectorAll('#loss-charts .plot')].map((plot) => {
   const [area, line] = ['.nsewdrag', '.js-line'].map((part) => plot.querySelector(part)?.getBoundingClientRect());
   return line ? (Math.min(line.bottom, area.bottom) - Math.max(line.top, area.top)) / area.height : 0;
+})"""
+FILLED_WIDTH = """return [...document.querySelectorAll('#loss-charts .plot')].map(({ data, _fullLayout }) => {
+  const { xaxis, yaxis } = _fullLayout, first = data[0].x[data[0].y.findIndex((y) => y <= yaxis.range[1])];
+  return 1 - xaxis.c2p(xaxis.d2c(first)) / xaxis._length;
 })"""
 LOSSES = [9.0, 6.0, *(3 - at / 100 for at in range(98))]
 
@@ -69,7 +73,7 @@ def view_of(losses):
     curve = curve_of(losses, 10)
     events = events_of(
         joined(-5, "us-1"),  # before the first point
-        joined(200, "<b>eu-1"),
+        joined(280, "<b>eu-1"),
         joined(300, "relay-eu", "relay"),
         (400, "warning", "learner.silent", {"learner": "us-1"}),  # only a late heartbeat
         (401, "info", "learner.returned", {"learner": "us-1"}),
@@ -142,6 +146,7 @@ def test_the_visible_losses_fill_the_plot_however_high_the_first_ones_were(show)
     page = show(view_of([0.01 + 60 * math.exp(-at / 4) for at in range(100)]))
     page.find("#loss-charts .start")
     page.until(FILLED, lambda shares: min(shares) > 0.85)
+    assert min(page.run(FILLED_WIDTH)) > 0.95
     for button in page.browser.find_elements("name", "log"):
         button.click()
     page.until(PLOTS.format("yaxis.type"), ["log", "log"].__eq__)
@@ -197,6 +202,23 @@ def test_a_phone_shows_the_shares_of_a_finished_run(show):
     change(page, replace(page.view, health=Health("finished", "")))
     page.find("#verdict", "Finished")
     assert page.texts('[data-learner="eu-0"] .number') == ["40.0 %"]
+
+    awkward = Point(BEGAN + 110, 10_500, 2.0), Point(BEGAN + 600, 19_000, 1.0)  # wide steps would give one label
+    change(page, replace(view_of([]), history=History(train_loss=awkward)))
+    page.until(PLOTS.format("xaxis.range[1]"), lambda ends: ends[0] == 19_000)
+    assert len(page.texts("#loss-charts .card:first-child .xtick")) >= 2
+
+
+def test_an_ended_run_has_its_workers_in_order_and_the_traffic_of_its_bill(show):
+    learners = tuple(LearnerView(f"us-{n}", "us", "left", last_seen_seconds=n % 3) for n in (10, 2, 1, 3))
+    telemetry = Telemetry(bill=Bill(regions=(RegionBill(region="us", bytes_up=7000, bytes_down=9000),)))
+    status = Status(run="demo", broker_incarnation="ab" * 8, uptime_seconds=0, progress=1, telemetry=telemetry)
+    ended = {"health": Health("finished", ""), "regions": (RegionView("us", learners),), "status": status}
+    page = show(replace(view_of(LOSSES), totals=Totals(bytes_up=5000), **ended))
+    assert page.texts("#learners td:first-child") == ["us-1", "us-2", "us-3", "us-10"]
+    assert page.texts("#bandwidth dd") == ["7 kB", "downloaded 9 kB"]
+    change(page, view_of([]))
+    page.find("#loss-charts .no-data", "learner.report(loss=loss)")
 
 
 def test_only_the_values_above_the_scale_count_as_hidden(show):

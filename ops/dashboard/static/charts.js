@@ -12,6 +12,10 @@ const PADDING = 0.05; // of such a scale, for the markers at its ends
 const FLAT_MARGIN = 0.1; // above and below a curve with a single value, as a share of it
 const SPAN_SECONDS_MIN = 10;
 const AXIS_PIXELS = 58; // left of a plot
+const TICK_PIXELS = 80;
+const TICKS_MIN = 5; // Plotly rounds their distance up by as much as 2.5 times, and an axis needs two labels
+const NO_LOSS = "No loss yet. In a loop over learner.steps or learner.epochs, call learner.report(loss=loss). "
+  + 'A loop that calls learner.step passes it metrics={"loss": loss}.';
 const FROM_ZERO = { rangemode: "tozero" };
 const SHARE = { ...FROM_ZERO, tickformat: ".2~%", hoverformat: ".1%" };
 const RATE = { ...FROM_ZERO, tickformat: "~s", hoverformat: ".3~s" };
@@ -41,7 +45,7 @@ function describe(history) {
     problem: diverged.length && `${diverged.map(([, label]) => label).join(" and ")} loss ${NOT_FINITE}`,
     lines: { Training: history.train_loss, Validation: history.validation_loss },
     isLoss: true,
-    empty: diverged.length ? "No finite value yet." : 'No loss yet. A custom loop reports it with learner.step(…, metrics={"loss": loss}).',
+    empty: diverged.length ? "No finite value yet." : NO_LOSS,
   };
   const metric = ([name, curve], title = name, label = "Mean") => ({
     title,
@@ -131,10 +135,19 @@ function palette() {
   return Object.fromEntries(entries);
 }
 
-function inRange({ unix, tokens, value }) {
-  const since = newestUnix - Number(range.value);
-  const first = unix.findLastIndex((time) => time < since) + 1;
+function fromIndex({ unix, tokens, value }, first) {
   return { unix: unix.slice(first), tokens: tokens.slice(first), value: value.slice(first) };
+}
+
+function inRange(curve) {
+  const since = newestUnix - Number(range.value);
+  return fromIndex(curve, curve.unix.findLastIndex((time) => time < since) + 1);
+}
+
+/** Leave out the first values above the scale, for which the x-axis would keep a blank part. */
+function fromBelow(curve, top) {
+  const first = curve.value.findIndex((y) => y <= top);
+  return fromIndex(curve, first < 0 ? curve.value.length : first);
 }
 
 /** Return the limits of a loss chart's scale, and how many first values lie above it. Once a curve is in the scale, it stays. */
@@ -209,8 +222,10 @@ class Chart {
     const curves = this.lines.map(([, curve]) => curve);
     const scale = spec.isLoss ? lossScale(curves, this.isLog) : {};
     const flat = spec.y?.rangemode ? {} : flatLimits(curves);
-    this.limits = scale.numAbove && !showsStart ? scale.clips : flat;
-    const first = Math.min(...curves.map(({ unix }) => unix[0] ?? Infinity));
+    const isClipped = scale.numAbove && !showsStart;
+    this.limits = isClipped ? scale.clips : flat;
+    if (isClipped) this.lines = this.lines.map(([name, curve]) => [name, fromBelow(curve, scale.clips.clipmax)]);
+    const first = Math.min(...this.lines.map(([, { unix }]) => unix[0] ?? Infinity));
     this.marks = spec.byTokens ? [] : marksBetween(first, newestUnix, this.plot.clientWidth - AXIS_PIXELS);
     const kinds = Object.keys(KINDS).filter((kind) => spec.isLoss && this.marks.some(({ names }) => names.has(kind)));
     const key = ([label, curve], index) => curve.value.length && h("span", { class: index ? "key second" : "key" }, label);
@@ -274,7 +289,7 @@ class Chart {
     return {
       width,
       height: this.plot.clientHeight,
-      margin: { l: this.spec.isLoss ? 36 : AXIS_PIXELS, r: 10, t: 14, b: 24 },
+      margin: { l: this.spec.isLoss ? 36 : AXIS_PIXELS, r: 24, t: 14, b: 24 },
       ...marksLayout(this.marks, colours),
       paper_bgcolor: colours.card,
       plot_bgcolor: colours.card,
@@ -285,7 +300,7 @@ class Chart {
       hoverlabel: { bgcolor: colours.card, bordercolor: colours.line, font: { color: colours.text } },
       uirevision: `${this.isLog} ${showsStart} ${range.value}`, // keeps the zoom when new points arrive
       xaxis: {
-        ...axis, ...x, ...this.singleX(), showgrid: false, nticks: Math.round(width / 80), tickangle: 0,
+        ...axis, ...x, ...this.singleX(), showgrid: false, nticks: Math.max(TICKS_MIN, Math.round(width / TICK_PIXELS)), tickangle: 0,
         spikecolor: colours.muted, spikethickness: 1,
       },
       yaxis: {

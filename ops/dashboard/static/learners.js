@@ -87,11 +87,12 @@ function regionBody(region, state) {
   const few = [...live.slice(0, limit), ...vanished.slice(0, vanishedLimit)];
   const isLong = found.length > few.length + 1;
   const isFolded = isLong && !expanded.has(region.region);
+  const rows = isFolded ? few : [...live, ...vanished];
   const row = (one) => h("tr", { class: tone(one), "data-learner": one.learner },
     COLUMNS.map(([, classes, text]) => h("td", { class: classes }, text(one, state))));
   return h("tbody", {},
     regionHeading(region, all, state.token_unit),
-    (isFolded ? few : [...live, ...vanished]).map(row),
+    (hasEnded(state) ? all.filter((one) => rows.includes(one)) : rows).map(row),
     isLong && fullRow(h("button", { class: "more", name: region.region }, isFolded ? `Show all ${found.length}` : "Show fewer")));
 }
 

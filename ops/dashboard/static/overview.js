@@ -101,6 +101,6 @@ function tiles(state) {
     tile("goodput", "Goodput", percent(state.goodput), `${amount(totals.rejected)} rejected, ${amount(totals.expired)} expired`),
     isActive(state)
       ? tile("bandwidth", "Bandwidth up", `${bytes(state.bytes_up_per_second)}/s`, `down ${bytes(state.bytes_down_per_second)}/s`)
-      : tile("bandwidth", "Uploaded", bytes(totals.bytes_up), `downloaded ${bytes(totals.bytes_down)}`),
+      : tile("bandwidth", "Uploaded", bytes(state.traffic.up), `downloaded ${bytes(state.traffic.down)}`),
   ];
 }
