@@ -192,7 +192,8 @@ class Supervisor:
         self._end: End | None = None
         self._phase = Phase("starting")
         self._crashes: tuple[Crash, ...] = ()
-        self._failed: set[str] = set()
+        self._failed: dict[str, Crash] = {}
+        """The children without which the run goes on, as they were first reported."""
         self._logs = ChildLogs({name: folder.log(name) for name in processes.commands})
         self._num_choices_shown = 0
         self._step_notice = StepNotice(self._view.tokens_per_epoch)
@@ -303,7 +304,7 @@ class Supervisor:
         for event in events:
             if isinstance(event, HostChanged) and event.state == "added":
                 self._running.pop(event.child, None)
-                self._failed.discard(event.child)
+                self._failed.pop(event.child, None)
                 self._logs.follow(event.child, self._folder.log(event.child))
         return events
 
@@ -428,7 +429,7 @@ class Supervisor:
         faulty = [one for one in children if one.failure or one.crash.text]
         if self._end is not None:
             faulty = [one for one in faulty if one.failure or (one.crash.is_error and one.role in DISPENSABLE)]
-        if (crashes := tuple(map(self._crash_of, faulty))) != self._crashes:
+        if (crashes := tuple(self._failed.get(one.name) or self._crash_of(one) for one in faulty)) != self._crashes:
             self._crashes = self._poller.crashes = crashes
             self._write_phase(self._phase)
             self._follower.events.send_alerts(crash_findings(crashes))
@@ -437,8 +438,8 @@ class Supervisor:
         """Report once each child that was given up. The one that failed the run is named in the run's error."""
         for name, child in self._policy.children.items():
             if child.failure and name not in self._failed and self._policy.status in (None, "finished"):
-                self._failed.add(name)
-                text = _warning(self._crash_of(child))
+                self._failed[name] = self._crash_of(child)
+                text = _warning(self._failed[name])
                 self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
                 self._view.failures.append(text)
 

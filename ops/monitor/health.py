@@ -11,7 +11,7 @@ from typing import Final
 
 from isles.ops.crash import Crash
 from isles.ops.format import counted, percent, seconds_text
-from isles.ops.monitor.crashes import crash_findings
+from isles.ops.monitor.crashes import CRASH_FINDINGS, crash_findings
 from isles.ops.monitor.processes import running
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
@@ -124,7 +124,8 @@ def _with_hosts(finding: Finding, view: RunView) -> Finding:
     """Say where the affected learners run. Their IDs need not match the numbers of their containers."""
     hosts = {one.learner: one.host for one in view.learners if one.host} if finding.subjects else {}
     places = [f"{name} was last seen {place_text(hosts[name])}." for name in finding.subjects[:3] if name in hosts]
-    return replace(finding, remedy=" ".join([finding.remedy, *places]).strip()) if places else finding
+    parts = [*places, finding.remedy] if finding.name in CRASH_FINDINGS else [finding.remedy, *places]  # a path is last
+    return replace(finding, remedy=" ".join(parts).strip()) if places else finding
 
 
 def place_text(host: str) -> str:

@@ -8,8 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from isles.ops.format import seconds_text
-
 LEFT_SECONDS_MAX: Final = 86400.0
 """Longest wait for a script that has left its run. One that hangs in a loop looks active too."""
 BUSY_SECONDS_MAX: Final = 3600.0
@@ -32,7 +30,7 @@ class ExitWait:
         """Return why the wait is over, as a phrase that follows the worker's name; empty while it goes on."""
         seconds_max = LEFT_SECONDS_MAX if has_left else BUSY_SECONDS_MAX
         if now - self.active_at >= idle_seconds:
-            return f"was stopped, because it did nothing for {seconds_text(idle_seconds)} after its training"
+            return f"was stopped, because it did nothing for {idle_seconds:g} s after its training"
         if now - self.began_at >= seconds_max:
-            return f"was stopped, because it still ran {seconds_text(seconds_max)} after its training"
+            return f"was stopped, because it still ran {seconds_max / 3600:g} h after its training"
         return ""

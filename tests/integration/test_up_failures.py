@@ -1,6 +1,7 @@
 """`isles up` continues without a failed evaluator or worker, and ends when no worker is left."""
 
 import json
+import sys
 
 import pytest
 
@@ -45,11 +46,31 @@ class Task:
 """
 FLAGS = ("--task=failing:Task", "--device=cpu", "--tokens=400", "--set=evaluator.every_seconds_min=0")
 
+LATE_ERROR = """
+import os, sys, threading, torch, isles
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for _ in isles.Learner(model, optimizer).steps(8):
+    model(torch.randn(8, 4)).square().mean().backward()
+    optimizer.step()
+while not os.path.exists(sys.argv[1]):
+    threading.Event().wait(0.05)
+raise OSError("cannot save")
+"""
+
+
+def crashes_in_status(run):
+    checked = run.isles("status", run.run_dir, "--check", "--json", f"--timeout={WAIT_SECONDS}")
+    assert checked.returncode == 1, checked.stderr
+    findings = [one for one in json.loads(checked.stdout)["health"]["findings"] if one["name"].startswith("child.")]
+    return {one["subjects"][0]: f"{one['text']} {one['remedy']}" for one in findings}
+
 
 def test_a_run_finishes_without_its_evaluator_and_one_worker(small_run, tmp_path):
     (tmp_path / "failing.py").write_text(TASK)
     process = small_run.start(*FLAGS, "--workers=us=2", "--batch-size=4")
     small_run.wait_for(process, lambda: small_run.count("up", "child.abandoned") > 0, "the end of us-1")
+    assert crashes_in_status(small_run).keys() == {"us-1"}
     (tmp_path / "may-train").touch()
     output, error = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 0, error
@@ -64,6 +85,20 @@ def test_a_run_finishes_without_its_evaluator_and_one_worker(small_run, tmp_path
     assert "bad shape" in worker
     assert "evaluator.offload" in evaluator
     assert [one["text"] for one in small_run.events("up") if one["event"] == "child.abandoned"] == [worker, evaluator]
+    assert crashes_in_status(small_run) == {"us-1": worker, "evaluator": evaluator}
     assert worker in output
     assert evaluator in output
     assert "unknown for the final model" in output
+
+
+def test_the_model_is_written_once_while_a_script_still_runs_and_its_late_error_is_named(small_run, tmp_path):
+    (tmp_path / "train.py").write_text(LATE_ERROR)
+    flags = "--workers=us=1", "--on-event=sh -c 'cat >> events'"
+    model = small_run.run_dir / "model.safetensors"
+    small_run.finish(small_run.spawn("up", small_run.run_dir, *flags, "--", sys.executable, "train.py", model))
+    [warning] = json.loads((small_run.run_dir / "summary.json").read_text())["warnings"]
+    assert "OSError: cannot save. " in warning
+    assert "OSError: cannot save. " in crashes_in_status(small_run)["us-0"]
+    events = [json.loads(line) for line in (tmp_path / "events").read_text().splitlines()]
+    assert [one["event"] for one in events].count("model.saved") == 1
+    assert "OSError: cannot save" in next(one["text"] for one in events if one.get("name") == "child.crashed")

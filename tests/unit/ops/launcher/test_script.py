@@ -135,10 +135,10 @@ def test_a_script_that_has_left_a_finished_run_is_awaited(event, stopped):
 @pytest.mark.parametrize(
     ("lost", "active_until", "stopped_at", "words"),
     [
-        ({"a"}, 0, 60, "did nothing for 1 min"),  # frozen in its training
+        ({"a"}, 0, 60, "did nothing for 60 s"),  # frozen in its training
         ({"a"}, 9e9, BUSY_SECONDS_MAX, "still ran"),
-        ((), 0, 900, "did nothing for 15 min"),  # frozen while it saves
-        ((), 7200, 8100, "did nothing for 15 min"),
+        ((), 0, 900, "did nothing for 900 s"),  # frozen while it saves
+        ((), 7200, 8100, "did nothing for 900 s"),
         ((), 9e9, LEFT_SECONDS_MAX, "still ran"),
     ],
 )
