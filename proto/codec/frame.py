@@ -182,7 +182,7 @@ def pack_section(content: bytes) -> bytes:
 def split_section(payload: Buffer) -> tuple[memoryview | None, memoryview]:
     """Return the frame of a payload's factors, if it has any, and the payload of the rest."""
     view = as_bytes_view(payload)
-    if len(view) < _SECTION.size or view[: len(SECTION_MAGIC)] != SECTION_MAGIC:
+    if len(view) < _SECTION.size or view[: len(SECTION_MAGIC)].tobytes() != SECTION_MAGIC:
         return None, view
     stop = _SECTION.size + _SECTION.unpack_from(view)[1]
     return view[_SECTION.size : stop], view[stop:]

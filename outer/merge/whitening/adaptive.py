@@ -42,7 +42,7 @@ CORRELATION_FULL: Final = -0.15
 """The strength rises from 0 to 1 between these. A GPT is near 0, and a regression of low rank near -0.35."""
 ALIGNMENT_OFF: Final = 0.7
 ALIGNMENT_FULL: Final = 1.0
-"""The persistence rises from 0 to PERSISTENCE_MAX between these. A tuned GPT is below 0.6, and near 1 in its first steps."""
+"""The persistence rises to PERSISTENCE_MAX between these. A tuned GPT begins near 1, and soon falls below 0.6."""
 PERSISTENCE_MAX: Final = 0.5
 """With the usual gain of 2, the mean then counts once. All of it overshot at the start of a tuned run."""
 SAMPLE_ROWS: Final = 1024

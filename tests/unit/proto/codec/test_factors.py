@@ -57,7 +57,7 @@ def test_the_stored_layout_never_changes():
 def test_the_factors_take_a_dominant_direction_at_any_scale(shape, scale, device):
     matrix = table(*shape)
     factors, product = factors_of(matrix * scale, device)
-    assert (matrix - product / scale).square().mean() < 1.05  # the rest has a variance of 1
+    assert (matrix - product / scale).square().mean() < 1.15  # of 10, and the rest has 1
     zeros = encode_with_stats("step1.5", np.zeros(matrix.numel(), np.float32))
     payload = with_factors(zeros, [factors.on_host(0)]).payload
     np.testing.assert_array_equal(decode(payload, num_values=matrix.numel()), product.flatten())

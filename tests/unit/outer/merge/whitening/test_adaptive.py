@@ -62,6 +62,20 @@ def test_whitening_weakens_when_momentum_opposes_it(correlation, strength, scale
     assert np.linalg.norm(found / scale - expected) < 1e-3 * np.linalg.norm(expected)
 
 
+@pytest.mark.parametrize("adds_mean", [True, False])
+@pytest.mark.parametrize(("alignment", "share"), [(-1, 0), (0.7, 0), (0.85, 0.25), (1, 0.5)])
+def test_a_mean_that_persists_is_added_to_the_whitened_delta(alignment, share, adds_mean):
+    white = DELTA.copy()
+    whiten(white, MATRIX)
+    basis, triangle = np.linalg.qr(np.stack([DELTA, white, draw("gaussian", 400, 1)], axis=1).astype(float))
+    cosine = alignment * (white @ DELTA) / (DELTA @ DELTA)
+    momentum = (basis * np.sign(np.diag(triangle))) @ [cosine, 0, np.sqrt(1 - cosine**2)]
+    found = DELTA.copy()
+    whiten_adaptively(found, MATRIX, momentum.astype(np.float32), {0: 0.6}, adds_mean=adds_mean)
+    expected = white + adds_mean * share * 0.6 * DELTA
+    assert np.linalg.norm(found - expected) < 1e-3 * np.linalg.norm(expected)
+
+
 def test_a_vector_gets_the_plain_mean():
     deltas = list(np.diag([1, 1, 1, 0]).astype(np.float32))
     assert gradient_of(deltas, [TensorSlice("bias", 0, 4, (4,))]) == pytest.approx(np.mean(deltas, axis=0))

@@ -47,7 +47,7 @@ class DirtyPool(VectorPool):
 
 def whitened(gradient, slices, momentum, adapt_bands=None):
     result, agreements = gradient.copy(), {one.start: 0.6 for one in slices}
-    whiten_adaptively(result, slices, momentum, agreements, has_wide_rule=True, adapt_bands=adapt_bands)
+    whiten_adaptively(result, slices, momentum, agreements, has_wide_rule=True, adds_mean=True, adapt_bands=adapt_bands)
     return result
 
 
@@ -65,6 +65,13 @@ def assert_same_bits(gradient, slices, momentum):
 
     found = whitened(gradient, slices, momentum, partial(adapt_bands, pool=DirtyPool()))
     assert np.array_equal(found.view(np.uint32), whitened(gradient, slices, momentum).view(np.uint32))
+
+
+@pytest.mark.parametrize("kind", ["uneven columns", "zero tiles"])
+def test_a_mean_that_persists(kind):
+    gradient, slices = values_of(kind, (150, 200), 0), matrix_slices((150, 200))
+    assert np.linalg.norm(whitened(gradient, slices, gradient)) > 1.1 * np.linalg.norm(gradient)
+    assert_same_bits(gradient, slices, gradient)
 
 
 SIDES = st.integers(65, 200)

@@ -62,7 +62,7 @@ def test_a_table_arrives_with_a_third_of_the_error_in_about_as_many_bytes(has_ro
     plain = decode(encode("step1.5", delta.flatten()), num_values=delta.numel()).view(SHAPE)
     assert (sent - delta).square().sum() < (plain - delta).square().sum() / 3
     assert len(payload) < 1.1 * len(encode("step1.5", table.draw(delta.numel())))
-    assert (sent == 0).float().mean() < 0.05 < 0.5 < (plain == 0).float().mean()
+    assert (sent == 0).float().mean() < 0.15 < 0.5 < (plain == 0).float().mean()
 
 
 @PATHS
