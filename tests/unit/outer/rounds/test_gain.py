@@ -13,7 +13,7 @@ from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.outer.screening.sketch import MOMENTUM_SKETCH_VALUES, momentum_sketch
 from isles.proto.messages import Committed
 from isles.proto.rules.automatic import AUTOMATIC
-from isles.proto.run.features import AUTO_INTERVAL, merge_features
+from isles.proto.run.features import AUTO_INTERVAL, PERSISTENT_MEAN, merge_features
 from isles.proto.run.record import Budget, SyncSettings
 
 TOKENS = 10**9
@@ -209,6 +209,12 @@ def test_the_boost_does_not_rise_early_or_late_in_a_run(start, progress):
 )
 def test_the_boost_moves_no_further_than_one_machine(start, fleet, boost):
     assert start(**fleet).run(persistent, 12)[-1].boost == boost
+
+
+@pytest.mark.parametrize("is_bounded", [False, True])
+def test_a_mean_that_persists_is_added_unless_influence_is_bounded(start, is_bounded):
+    recipe = start(count=8, bounded_influence=is_bounded).run(persistent, 2)[-1]
+    assert (PERSISTENT_MEAN in recipe.features) != is_bounded
 
 
 @pytest.mark.parametrize(("norm", "boost"), [(1.9, 1.732), (2.1, 1)])
