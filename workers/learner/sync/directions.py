@@ -67,6 +67,7 @@ class Directions:
         device: Where to compute.
     """
 
+    @torch.inference_mode(mode=False)  # its tensors could not be changed later
     def __init__(self, window: Window, live: Callable[[Piece], Tensor], device: torch.device) -> None:
         self.matrices, self._size = matrices_of(window), window.size
         by_shape = defaultdict[tuple[int, int], list[int]](list)
@@ -105,6 +106,7 @@ class Directions:
         for _, movement in self._groups:
             movement.forget()
 
+    @torch.inference_mode(mode=False)
     def observe(self, codec_name: str, shares: Sequence[float]) -> None:
         """Begin a contribution. `shares` are what the decay took of each tensor of the fragment."""
         if not sends_factors(codec_name):

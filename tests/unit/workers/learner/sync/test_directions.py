@@ -123,6 +123,17 @@ def test_a_reset_does_not_look_like_training(has_room, device):
     assert not any(table.has_factors(mask) for _ in range(3))
 
 
+@PATHS
+def test_a_round_may_be_made_in_inference_mode(has_room, device):
+    table = Table(device, has_room)
+    with torch.inference_mode():
+        taken = table.worker.take(0)
+    table.worker.encode(taken)
+    table.worker.receive(0, [table.worker.update(0)])
+    table.worker.deltas.follow(0, is_own=False)
+    assert table.has_factors()
+
+
 def test_the_outer_goes_on_whitening_a_table_through_a_coarse_codec(monkeypatch):
     def share_of_leading_direction():
         table, momentum = Table("cpu"), torch.zeros(SHAPE)
