@@ -333,7 +333,8 @@ class ProcessSupervisor:
             self._is_pausing = True
             guard.terminate()
         is_final = status is not None and status.run_state is not None and bool(status.run_state.final_versions)
-        has_left = status is None or departed(status) >= {one.learner for one in status.learners}
+        staying = {one.learner for one in status.learners} - departed(status) if status else set()
+        has_left = self._report.learner not in staying  # a script whose name is unknown gets the longer limits
         guard.poll(time.monotonic(), is_over=is_final and self._process.script_version is not None, has_left=has_left)
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:

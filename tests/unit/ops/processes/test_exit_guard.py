@@ -3,13 +3,16 @@
 import signal
 import subprocess
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from isles.ops.follow.waiting import wait_for_scripts
 from isles.ops.monitor.processes import SILENT_SECONDS
 from isles.ops.processes.exit_guard import IDLE_SECONDS, LEFT_IDLE_SECONDS, ExitGuard
+from isles.ops.processes.supervise import ProcessSupervisor, Supervised
 from isles.proto.messages import ProcessInfo, ProcessReport, Status
+from isles.proto.observability.logs import ListLogger
 from support.wait import WAIT_SECONDS
 
 
@@ -27,6 +30,17 @@ def test_a_frozen_script_is_killed_only_after_its_run(has_left, seconds, monkeyp
         for later in range(4, int(IDLE_SECONDS) + 8, 4):
             guard.poll(now + later, is_over=True, has_left=has_left)
         assert process.wait(WAIT_SECONDS) == -signal.SIGKILL
+
+
+@pytest.mark.parametrize(("learner", "has_left"), [("saving", True), ("frozen", False), ("", True)])
+def test_a_frozen_peer_does_not_shorten_the_wait_for_a_script(learner, has_left):
+    supervisor, guard = ProcessSupervisor(Supervised([], "worker", script_version=str), ListLogger()), Mock()
+    supervisor._update(learner=learner)
+    learners = [SimpleNamespace(learner=name, is_draining=name == "saving") for name in ("saving", "frozen")]
+    state = SimpleNamespace(final_versions=(3,))
+    supervisor._status = SimpleNamespace(learners=learners, telemetry=None, run_state=state)
+    supervisor._stop_if_useless(guard)
+    assert guard.poll.call_args.kwargs == {"is_over": True, "has_left": has_left}
 
 
 @pytest.mark.parametrize(("silent_seconds", "has_ended"), [(1, True), (SILENT_SECONDS, False)])
