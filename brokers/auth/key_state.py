@@ -1,7 +1,8 @@
 """The allowed and revoked keys of a run with several brokers, in the shared index and in key folders.
 
 Copies are merged by union, and a revoked key stays revoked. A stale folder can therefore neither
-bring back a revoked key nor remove an added one. A key that is deleted from a folder's list counts as revoked.
+bring back a revoked key nor remove an added one. A key that is deleted from a folder's list counts as revoked
+if the marks in the list's last line show that this copy once had it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,13 @@ from typing import Final, Self
 
 from pydantic import ValidationError
 
-from isles.proto.auth.key_files import PUBLIC_MODE, listed_mark, read_allow_list, read_listed_marks, write_allow_list
+from isles.proto.auth.key_files import (
+    PUBLIC_MODE,
+    listed_mark,
+    read_allow_list,
+    read_marked_allow_list,
+    write_allow_list,
+)
 from isles.proto.auth.keys import ALLOWED_MAX, AllowedKey, AllowList, Part, Z85Key, is_key
 from isles.proto.errors import ConfigError, StoreError
 from isles.proto.runtime.atomic_files import atomic_write
@@ -98,11 +105,9 @@ def read_key_state(folder: Path) -> KeyState:
 
 def deleted_keys(folder: Path, shared: KeyState) -> tuple[str, ...]:
     """Return the keys of `shared` that a folder's list once had, and has no longer. Raises ConfigError."""
-    marks = set(read_listed_marks(folder) or ())  # first, so that a key that is added meanwhile is not among them
-    listed = read_allow_list(folder)
-    return tuple(
-        key.public for key in shared.allowed if listed_mark(key.public) in marks and not listed.find(key.public)
-    )
+    listed, marks = read_marked_allow_list(folder)
+    missing = (key.public for key in shared.allowed if not listed.find(key.public))
+    return tuple(public for public in missing if listed_mark(public) in (marks or ()))
 
 
 def write_key_state(folder: Path, state: KeyState, before: KeyState) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
@@ -11,7 +11,7 @@ from isles.brokers.auth.allow_list import AllowListFile, file_stamp
 from isles.brokers.auth.key_state import REVOKED_FILE, KeyState, deleted_keys, read_key_state, write_key_state
 from isles.brokers.store.index import ALLOW_LIST, Index
 from isles.proto.auth.key_files import ALLOW_LIST_FILE, read_listed_marks, write_allow_list
-from isles.proto.auth.keys import AllowList
+from isles.proto.auth.keys import AllowedKey, AllowList
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.advice import advised
@@ -60,6 +60,8 @@ class SharedAllowList(AllowListFile):
 
         self._state = KeyState.unpack(shared.update_value(ALLOW_LIST, join))
         self.allowed = self._state.allowed
+        if read_listed_marks(folder) is None:
+            self._report_kept(self.allowed)
 
     def poll(self) -> AllowList | None:
         """Return the new list, or None. Raises ConfigError for an unusable folder, but applies the index first."""
@@ -78,24 +80,23 @@ class SharedAllowList(AllowListFile):
 
     def _merge_folder(self) -> None:
         before, self._local = self._local, read_key_state(self._folder)
-        changes = self._local.merged(KeyState(revoked=self._deleted_since(before)))
+        changes = self._local.merged(KeyState(revoked=deleted_keys(self._folder, self._state)))
         if self._state.merged(changes).pack() != self._state.pack():
             self._state = merge_into_index(self._shared, changes)
-        if names := self._local.left_out(key for key in before.allowed if self._state.allowed.find(key.public)):
-            text = (
-                f"{self._folder / ALLOW_LIST_FILE} was replaced by a copy that never listed {', '.join(names)}. The "
-                "shared allow-list still does. To withdraw a key, use " + advised("keys", "revoke") + "."
-            )
-            self._logger.warning("keys.kept", text=text)
+        self._report_kept(key for key in before.allowed if self._state.allowed.find(key.public))
         self._state.check_includes(self._local.allowed)
         with suppress(OSError, ConfigError):  # the folder may be read-only
             self._write_back()
 
-    def _deleted_since(self, before: KeyState) -> tuple[str, ...]:
-        """Return the keys that the user has deleted. A list that isles has not marked is taken at its word."""
-        if read_listed_marks(self._folder) is not None:
-            return deleted_keys(self._folder, self._state)
-        return tuple(key.public for key in before.allowed if not self._local.allowed.find(key.public))
+    def _report_kept(self, keys: Iterable[AllowedKey]) -> None:
+        """Warn about those of the allowed `keys` that the folder lacks. The user may have meant to revoke them."""
+        if names := self._local.left_out(keys):
+            text = (
+                f"{self._folder / ALLOW_LIST_FILE} lacks {', '.join(names)}, which the broker still accepts. The file "
+                "is an old or partial copy, or has lost the comment in its last line, so nothing was revoked. "
+                "To withdraw a key, use " + advised("keys", "revoke") + "."
+            )
+            self._logger.warning("keys.kept", text=text)
 
     def _write_back(self) -> None:
         """Update the folder, so that `isles keys` on this machine knows the keys that were added on another."""

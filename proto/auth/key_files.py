@@ -80,8 +80,14 @@ def read_broker_key(folder: Path) -> BrokerKey:
 
 def read_allow_list(folder: Path) -> AllowList:
     """Load the allow-list from a key folder. Raises ConfigError if the file is unusable."""
+    return read_marked_allow_list(folder)[0]
+
+
+def read_marked_allow_list(folder: Path) -> tuple[AllowList, list[str] | None]:
+    """Return the allow-list and its marks from one reading, since a copy may be overwriting it. Raises ConfigError."""
     path = folder / ALLOW_LIST_FILE
-    return _read(path, AllowList, ALLOW_LIST_BYTES_MAX, "allow-list", _NEW_FOLDER, is_secret=False)
+    text = _read_text(path, ALLOW_LIST_BYTES_MAX, "allow-list", is_secret=False)
+    return _parse(text, path, AllowList, "allow-list", _NEW_FOLDER), _marks_in(text)
 
 
 def listed_mark(public: str) -> str:
@@ -94,6 +100,10 @@ def read_listed_marks(folder: Path) -> list[str] | None:
     with suppress(OSError):
         if path.is_file() and path.stat().st_size <= ALLOW_LIST_BYTES_MAX:  # a pipe would block
             text = path.read_text(encoding="ascii", errors="replace")
+    return _marks_in(text)
+
+
+def _marks_in(text: str) -> list[str] | None:
     _, prefix, rest = text.partition(LISTED_PREFIX)
     return rest.partition("\n")[0].split() if prefix else None
 
@@ -135,13 +145,20 @@ class KeyWatch:
 def _read[Model: Part](
     path: Path, model: type[Model], bytes_max: int, what: str, remedy: str, *, is_secret: bool
 ) -> Model:
+    return _parse(_read_text(path, bytes_max, what, is_secret=is_secret), path, model, what, remedy)
+
+
+def _read_text(path: Path, bytes_max: int, what: str, *, is_secret: bool) -> str:
     target = locate_secret(path) if is_secret else path
     if target != path and not os.path.exists(target):
         raise ConfigError(
             f"The {what} {path} only points to {target}, which is missing here. It was written on a disk that ignores "
             "chmod. Copy that file from the machine that wrote it, or create a new key."
         )
-    text = decode_text(_read_bytes(target, bytes_max, what, is_secret=is_secret), f"Invalid {what} {path}")
+    return decode_text(_read_bytes(target, bytes_max, what, is_secret=is_secret), f"Invalid {what} {path}")
+
+
+def _parse[Model: Part](text: str, path: Path, model: type[Model], what: str, remedy: str) -> Model:
     if not text.strip():  # as after an unfinished copy; it would parse as an empty allow-list
         raise ConfigError(f"Invalid {what} {path}: it is empty. {remedy}")
     try:
@@ -238,10 +255,11 @@ def write_broker_key(folder: Path, key: BrokerKey) -> None:
 def write_allow_list(folder: Path, allowed: AllowList) -> None:
     """Write the allow-list, which a running broker reloads automatically. Raises ConfigError."""
     marks = {*(read_listed_marks(folder) or ()), *(listed_mark(key.public) for key in allowed.keys)}
-    lines = ["# Clients that the broker accepts. Written by `isles keys`.", " ".join([LISTED_PREFIX, *sorted(marks)])]
+    lines = ["# Clients that the broker accepts. Written by `isles keys`."]
     for key in allowed.keys:
         lines += ["", "[[keys]]", f'name = "{key.name}"', f'role = "{key.role}"', f'public = "{key.public}"']
         lines.append(f"made_unix = {key.made_unix}")
+    lines += ["", " ".join([LISTED_PREFIX, *sorted(marks)])]  # last, so that a partial copy revokes nothing
     _write(folder / ALLOW_LIST_FILE, lines, PUBLIC_MODE)
 
 

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import shlex
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
-from isles.brokers.auth.key_state import REVOKED_FILE, read_key_state
+from isles.brokers.auth.key_state import REVOKED_FILE, deleted_keys, read_key_state
 from isles.brokers.auth.shared_keys import SharedAllowList, check_has_no_keys, embedded_allow_list
 from isles.brokers.store.index import ALLOW_LIST
 from isles.brokers.store.store import Store
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.cli.main import run
+from isles.proto.auth import key_files
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.observability.logs import ListLogger
 
@@ -134,8 +135,8 @@ def test_a_key_that_an_old_copy_of_the_file_lacks_stays_with_a_warning(here, the
 
 
 def delete_entry(keys, name):
-    parts = (path := keys.path / "allowed.toml").read_text().split("[[keys]]")
-    path.write_text("[[keys]]".join(part for part in parts if f'name = "{name}"' not in part))
+    parts = (path := keys.path / "allowed.toml").read_text().split("\n\n")
+    path.write_text("\n\n".join(part for part in parts if f'name = "{name}"' not in part))
 
 
 @pytest.mark.parametrize("next_reader", ["running broker", "new broker", "isles keys", "isles keys --index"])
@@ -148,15 +149,43 @@ def test_a_key_that_is_deleted_from_the_file_is_revoked_everywhere(here, there, 
     assert "old" not in names(standby) + names(start(there, index))
 
 
-def test_a_file_without_marks_revokes_what_it_drops(here, index):
-    broker = start(here, index)
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_file_without_marks_revokes_nothing_and_is_reported(here, index, is_running):
+    logger = ListLogger()
+    broker = start(here, index, logger)
     (here.path / "allowed.toml").write_text("keys = []\n")
-    assert names(broker) == []
+    broker = broker if is_running else start(here, index, logger)
+    assert names(broker) == names(broker) == ["old"]
+    [(level, event, fields)] = logger.records
+    assert (level, event) == ("warning", "keys.kept")
+    assert "lacks old, which the broker still accepts" in fields["text"]
+
+
+def test_a_file_that_is_cut_after_any_line_revokes_nothing(here, index):
+    here.add("new", "worker", 1)
+    broker = start(here, index)
+    lines = (path := here.path / "allowed.toml").read_text().splitlines(keepends=True)
+    for count in range(len(lines)):
+        path.write_text("".join(lines[:count]))
+        with suppress(ConfigError):
+            broker.poll()
+        assert [key.name for key in broker.allowed] == ["old", "new"]
+
+
+def test_a_copy_that_begins_while_the_file_is_read_revokes_nothing(here, monkeypatch):
+    state, read = read_key_state(here.path), key_files._read_bytes
+
+    def read_during_a_copy(path, *arguments, **options):
+        path.write_text("# Clients that the broker accepts.\n")
+        return read(path, *arguments, **options)
+
+    monkeypatch.setattr(key_files, "_read_bytes", read_during_a_copy)
+    assert deleted_keys(here.path, state) == ()
 
 
 def test_a_file_of_0_14_0_is_marked_by_its_broker(here, index):
-    first, _marks, *entries = (path := here.path / "allowed.toml").read_text().splitlines(keepends=True)
-    path.write_text("".join([first, *entries]))
+    *entries, _marks = (path := here.path / "allowed.toml").read_text().splitlines(keepends=True)
+    path.write_text("".join(entries))
     assert names(start(here, index)) == ["old"]
     delete_entry(here, "old")
     assert names(start(here, index)) == []
