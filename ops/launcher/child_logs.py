@@ -80,7 +80,7 @@ class ChildLogs:
                     self.joining[child] = str(line.get("text"))
                 elif line["event"] in ("model.prepared", "evaluator.moved") and has_room:
                     self.choices[str(line.get("text"))] = str(line.get("text"))
-                elif line["event"] == "memory.planned" and line.get("level") == "info" and has_room:
+                elif _is_memory_plan(line) and has_room:
                     # A worker that loses the race to start the run plans again, with the free memory of that moment.
                     self.choices.setdefault(f"{child} {line.get('peak_bytes')}", f"{child}: {line.get('text')}")
                 elif line["event"] == "data.warning":
@@ -119,6 +119,11 @@ class ChildLogs:
         self._num_notices += 1
         self.notices.append(f"warning of {child}: {printable(text)}")
         return []
+
+
+def _is_memory_plan(line: Line) -> bool:
+    """Return whether a line has a plan to show. A private host sends the event without its text."""
+    return line["event"] == "memory.planned" and line.get("level") == "info" and "text" in line
 
 
 def _size(line: Line, name: str) -> int | None:

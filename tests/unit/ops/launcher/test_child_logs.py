@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 from isles.ops.follow.live import LoggedWarning
+from isles.ops.hosts.private_logs import forwarded_events
 from isles.ops.launcher.child_logs import CHARACTERS_MAX, DATA_NOTICES_MAX, ChildLogs
+from isles.ops.processes.activities import START_EVENTS
 
 
 @pytest.fixture
@@ -149,3 +151,14 @@ def test_a_repeated_memory_plan_is_shown_once_although_the_free_memory_changed(l
         )
     logs.poll()
     assert list(logs.choices.values()) == ["us-0: 3 of 11", "us-0: 2 of 3"]
+
+
+def test_the_start_of_a_private_host_shows_its_steps_and_no_missing_text(log: Path) -> None:
+    logs = ChildLogs({"us-0": log})
+    with log.open("a", encoding="utf-8") as file:
+        for event in START_EVENTS:
+            line = {"timestamp": "now", "level": "info", "event": event, "text": "fits", "peak_bytes": 1}
+            file.write(forwarded_events(json.dumps(line)))
+    assert logs.poll() == []
+    assert {event for _, event in logs.start_events} == START_EVENTS
+    assert (logs.choices, logs.joining, logs.devices, logs.notices) == ({}, {}, {}, [])
