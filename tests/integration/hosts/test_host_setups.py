@@ -18,6 +18,9 @@ from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(1200)]
 
+SHARED = "\nif False: import isles; isles.Learner(model, optimizer)"
+"""Makes a script that never joins count as shared, so that its output comes home."""
+
 
 def run_script(site, name, *flags):
     """Run train.py on gpu1, and return what the launcher and the script have printed."""
@@ -34,7 +37,7 @@ def connect(site, name):
 def test_a_run_on_a_host_without_python3_sees_no_file_of_an_earlier_one(site, tmp_path):
     host = site.add_on_loopback("gpu1", variables="PATH=/nowhere")
     (host.home / ".bashrc").write_text("exec /bin/sh\nexport HF_HOME=/elsewhere\n")
-    (tmp_path / "train.py").write_text("import settings")
+    (tmp_path / "train.py").write_text("import settings" + SHARED)
     (tmp_path / "settings.py").write_text("print('old settings')")
     printed = run_script(site, "first", f"--host-python={sys.executable}", "--copy=settings.py")
     assert "old settings" in printed
@@ -84,7 +87,7 @@ def test_frozen_requirements_are_installed_and_a_wrong_line_is_named(site, tmp_p
     flags = (f"--torch-source={source}", "--requirements=all.txt")
     (tmp_path / "my lab").mkdir()
     for name, text in {
-        "train.py": "import six, lab; print(six.__version__, lab.NAME)",
+        "train.py": "import six, lab; print(six.__version__, lab.NAME)" + SHARED,
         "my lab/setup.py": "import setuptools; setuptools.setup(name='lab', install_requires=['isles==0.1'])",
         "my lab/lab.py": "NAME = 'local package'",
         "all.txt": "isles @ file:///gone/isles-0.1.0-py3-none-any.whl\n-r base.txt\n-e './my lab'",

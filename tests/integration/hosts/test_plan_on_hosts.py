@@ -32,7 +32,8 @@ def test_a_host_and_its_link_are_timed_and_keep_no_run(site, tmp_path):
 def test_a_trial_cannot_change_a_file_of_the_host(site, tmp_path):
     host = site.add_on_loopback("gpu1")
     (model := host.home / "model.pt").write_text("trained")
-    (tmp_path / "train.py").write_text(f"import isles\nopen('own.pt', 'w')\nopen({str(model)!r}, 'w')")
+    script = f"import isles\nopen('own.pt', 'w')\nopen({str(model)!r}, 'w')\nisles.Learner(model, optimizer)"
+    (tmp_path / "train.py").write_text(script)
     flags = ["--hosts=eu=gpu1", f"--ssh-config={site.config}", f"--host-python={sys.executable}"]
     process = site.start("plan", *flags, "--", "python", "train.py", stderr=subprocess.PIPE)
     error = process.communicate(timeout=WAIT_SECONDS)[1].splitlines()[-1]

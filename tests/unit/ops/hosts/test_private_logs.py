@@ -15,6 +15,7 @@ from isles.proto.observability.logs import make_logger
 from isles.proto.observability.script_journal import append_entries, journal_in
 
 ROW = "Ann Lee, 54"
+SHARED = "import isles; isles.Learner(model, optimizer)"
 
 
 class Site:
@@ -88,10 +89,18 @@ def test_a_private_site_stays_private_when_it_restarts(site):
 @pytest.mark.parametrize(
     ("files", "is_doubtful"),
     [
-        ({"train.py": "import isles", "rows.txt": "privacy"}, False),
+        ({"train.py": SHARED, "rows.txt": "privacy"}, False),
+        ({"train.py": "from isles import Learner as Isle; Isle(Model(**shape), optimizer)"}, False),
+        ({"train.py": "from isles.integrations import IslesCallback; IslesCallback()"}, False),
+        ({"train.py": "import isles, clinic; isles.Learner(model, optimizer, **clinic.options())"}, True),
+        ({"train.py": SHARED, "hf.py": "from isles.integrations import IslesCallback as C; C(**kw)"}, True),
+        ({"train.py": "import isles, clinic; clinic.main()"}, True),
+        ({"train.py": "import isles; from clinic import Learner; Learner(model, optimizer)"}, True),
+        ({"train.py": "import isles; partial(isles.Learner, **options)(model, optimizer)"}, True),
+        ({"train.py": "import isles; isles.Learner("}, True),
         ({"train.py": "import isles; isles.Learner(model, optimizer, private_data=True)"}, True),
-        ({"train.py": "import isles", "dp.py": "PrivacyBudget(8, 1e-5)"}, True),
-        ({"train.py": "import isles", "learner.yaml": "private_data: true"}, True),
+        ({"train.py": SHARED, "dp.py": "PrivacyBudget(8, 1e-5)"}, True),
+        ({"train.py": SHARED, "learner.yaml": "private_data: true"}, True),
         ({"train.py": "from installed_on_the_host import main"}, True),
         ({}, True),
     ],
