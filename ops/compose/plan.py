@@ -59,7 +59,7 @@ def enter_plan(share: Share, given: Sequence[str], work: WorkingDirectory, logge
     share.apply(os.environ)
     has_sites = any(word.partition("=")[0] == "--sites" for word in given)
     # The user's folders are mounted read-only, so the container protects them even without Landlock.
-    writable = work.parent.parent if landlock.is_available() else EVERYWHERE
+    writable = work.parent.parent if landlock.is_available() and landlock.allows_moves() else EVERYWHERE
     arguments = ["plan", f"{FLAG}={writable}", *([] if has_sites else share.words), *given]
     if (script := share.script) is None:
         return arguments

@@ -18,6 +18,7 @@ from isles.workers.trainer.data.storage.cache import cache_in
 FLAG: Final = "--allow-writes"
 EVERYWHERE: Final = "/"
 """The value of `FLAG` with which the user accepts a trial without protection."""
+CONSENT: Final = f"If your code overwrites nothing that you need, add {FLAG} {EVERYWHERE}."
 SYSTEM_FOLDERS: Final = ("/dev", "/dev/shm", "/proc")  # noqa: S108
 """For GPUs, for shared memory, and for the names of threads, without which CUDA does not start."""
 TEMPORARY_VARIABLES: Final = (
@@ -56,15 +57,14 @@ class Sandbox:
         """Raise UsageError unless the present folder can be protected, or the user has allowed writes to it."""
         if EVERYWHERE in self.allowed:
             return
-        consent = f"If your code overwrites nothing that you need, add {FLAG} {EVERYWHERE}."
         if not landlock.is_available():
             raise UsageError(
                 "A trial runs your code, and this system cannot keep that from changing files: it lacks Landlock, "
-                f"a part of Linux 5.13 and newer. {consent}"
+                f"a part of Linux 5.13 and newer. {CONSENT}"
             )
         for folder in (*map(Path, SYSTEM_FOLDERS), *download_caches(environment)):
             if Path.cwd().is_relative_to(folder.resolve()):
-                raise UsageError(f"A trial cannot protect a project in {folder}, which must stay writable. {consent}")
+                raise UsageError(f"A trial cannot protect a project in {folder}, which must stay writable. {CONSENT}")
 
     def call[Result](self, work: Callable[[], Result], environment: Mapping[str, str]) -> Result:
         """Call `work`, which runs or starts the user's code with this environment. Raises what `check` does."""
@@ -97,9 +97,16 @@ def download_caches(environment: Mapping[str, str]) -> list[Path]:
 
 def denial_remedy(output: Iterable[str], allowed: Sequence[str]) -> str:
     """Return what to do if the output of failed code shows a refused write, and otherwise an empty string."""
-    if EVERYWHERE in allowed or not any(map(DENIAL.search, output)):
+    text = "\n".join(output)
+    if EVERYWHERE in allowed or not DENIAL.search(text):
         return ""
-    return (
+    remedy = (
         "A trial may not change your files, so it can write only to its copy of the project. Point that output to a "
         f"new path in the project, or let the trial write to its folder with {FLAG} FOLDER."
+    )
+    if "cross-device link" not in text:
+        return remedy
+    return (  # the code may have run on a host, whose kernel is not known here
+        "Before Linux 5.19, as on Ubuntu 22.04, a trial cannot move any file to another folder, as Triton's cache does "
+        f"for torch.compile. {CONSENT} On a newer kernel, the cause is another: {remedy}"
     )

@@ -48,6 +48,11 @@ def is_available() -> bool:
     return version >= TRUNCATE_SINCE or (version > 0 and platform.machine() in TRUNCATING_CALLS)
 
 
+def allows_moves() -> bool:
+    """Return whether limited code can move a file to another folder. Before Linux 5.19, that always fails."""
+    return _version() >= REFER_SINCE
+
+
 def call_limited[Result](writable: Iterable[Path], work: Callable[[], Result]) -> Result:
     """Call `work` in a new thread that can create, change and remove files only at or below the `writable` paths.
 

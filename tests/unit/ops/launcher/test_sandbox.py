@@ -1,6 +1,7 @@
 """What code in a trial's sandbox can write. Each kind of write is made by the real library."""
 
 import os
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -82,3 +83,15 @@ def test_a_started_program_can_write_to_the_caches_and_devices_and_nowhere_else(
 def test_a_project_in_a_cache_needs_consent(sandbox, tmp_path):
     with pytest.raises(UsageError, match="cannot protect a project in"):
         sandbox.call(list, {"HF_HUB_CACHE": str(tmp_path)})
+
+
+def test_the_remedy_for_a_move_that_early_landlock_forbids_works(sandbox, monkeypatch):
+    monkeypatch.setattr(landlock, "_version", lambda: 1)
+    (folder := sandbox.scratch / "partial").mkdir()
+    move = partial(replace_by_new, sandbox.scratch / "kernel", folder)  # as Triton fills its cache
+    with pytest.raises(OSError, match="cross-device") as caught:
+        sandbox.call(move, {})
+    assert re.match(r"Before Linux 5\.19.* add --allow-writes /\.", denial_remedy([str(caught.value)], []))
+    assert not landlock.allows_moves()
+    with closing(Sandbox(sandbox.scratch, ["/"])) as unprotected:
+        unprotected.call(move, {})
