@@ -41,10 +41,14 @@ DENIAL: Final = re.compile(
 
 
 class Sandbox:
-    """Lets code write only to `scratch`, a temporary folder, the download caches, and the `allowed` paths."""
+    """Lets code write only to `scratch`, a temporary folder, the download caches, and the `allowed` paths.
+
+    Create it in the project's folder. The code may later run in a view of that, wherever `scratch` is.
+    """
 
     def __init__(self, scratch: Path, allowed: Sequence[str]) -> None:
         self.scratch, self.allowed = scratch, allowed
+        self._project = Path.cwd()
         self._temporary = Path(mkdtemp(prefix=".isles-"))  # short, since Unix sockets are made in it
 
     @property
@@ -54,7 +58,7 @@ class Sandbox:
         return {"TMPDIR": str(self._temporary), **caches}
 
     def check(self, environment: Mapping[str, str]) -> None:
-        """Raise UsageError unless the present folder can be protected, or the user has allowed writes to it."""
+        """Raise UsageError unless the project can be protected, or the user has allowed writes to it."""
         if EVERYWHERE in self.allowed:
             return
         if not landlock.is_available():
@@ -63,7 +67,7 @@ class Sandbox:
                 f"a part of Linux 5.13 and newer. {CONSENT}"
             )
         for folder in (*map(Path, SYSTEM_FOLDERS), *download_caches(environment)):
-            if Path.cwd().is_relative_to(folder.resolve()):
+            if self._project.is_relative_to(folder.resolve()):
                 raise UsageError(f"A trial cannot protect a project in {folder}, which must stay writable. {CONSENT}")
 
     def call[Result](self, work: Callable[[], Result], environment: Mapping[str, str]) -> Result:

@@ -85,6 +85,12 @@ def test_a_project_in_a_cache_needs_consent(sandbox, tmp_path):
         sandbox.call(list, {"HF_HUB_CACHE": str(tmp_path)})
 
 
+def test_a_view_in_shared_memory_needs_no_consent(sandbox, monkeypatch):
+    monkeypatch.setattr("isles.ops.launcher.sandbox.SYSTEM_FOLDERS", [str(sandbox.scratch)])  # as TMPDIR=/dev/shm
+    monkeypatch.chdir(sandbox.scratch)
+    assert sandbox.call(list, {}) == []
+
+
 def test_the_remedy_for_a_move_that_early_landlock_forbids_works(sandbox, monkeypatch):
     monkeypatch.setattr(landlock, "_version", lambda: 1)
     (folder := sandbox.scratch / "partial").mkdir()
