@@ -287,9 +287,9 @@ class Receiver:
 class Tree:
     """A folder with exactly the files that one command names. Files that a script has added to it stay."""
 
-    def __init__(self, root: Path, name: str, *, holder: str = "", is_trial: bool = False) -> None:
-        """`holder` names the run if its code may write to the tree. A trial gets symbolic links, which it cannot."""
-        self._root, self._folder, self._holder, self._is_trial = root, root / name, holder, is_trial
+    def __init__(self, root: Path, name: str, *, holder: str = "", is_confined: bool = False) -> None:
+        """`holder` names the run if its code may write to the tree. Code that is confined to it gets symbolic links."""
+        self._root, self._folder, self._holder, self._is_confined = root, root / name, holder, is_confined
         self._journal = self._folder / "files.jsonl"
         self._holders: "dict[str, str] | None" = None  # noqa: UP037
         self._received: "dict[str, str]" = {}  # noqa: UP037
@@ -351,7 +351,7 @@ class Tree:
         if not is_own:
             self._take_over(name, partial)
             with contextlib.suppress(OSError):
-                target.symlink_to(source) if self._is_trial else os.link(source, target, follow_symlinks=False)
+                target.symlink_to(source) if self._is_confined else os.link(source, target, follow_symlinks=False)
                 return True
         self._copy(source, partial)
         partial.replace(target)
@@ -362,7 +362,7 @@ class Tree:
         source = self._root / name
         if self._holders is None:
             self._holders = read_journal(self._root / "holders.jsonl")
-        if self._is_trial or source.is_symlink() or self._holders.get(name, "") == self._holder:
+        if self._is_confined or source.is_symlink() or self._holders.get(name, "") == self._holder:
             return
         if source.stat().st_nlink > 1:
             self._received = self._received or read_journal(self._root / "files.jsonl")
@@ -721,7 +721,7 @@ class SetupSession:
             Receiver(self.root, self._input).receive(request["files"], request["patterns"])
             for layout in request.get("trees", ()):
                 holder = "/".join(Path(layout["name"]).parts[:2]) if layout["is_writable"] else ""
-                tree = Tree(self.root, layout["name"], holder=holder, is_trial=layout["is_trial"])
+                tree = Tree(self.root, layout["name"], holder=holder, is_confined=layout["is_confined"])
                 if layout["is_writable"]:
                     tree.inherit(layout["launcher"])
                 tree.fill([request["files"][index] for index in layout["indices"]], is_writable=layout["is_writable"])

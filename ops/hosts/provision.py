@@ -72,8 +72,8 @@ class HostPlan:
     """Like `patterns`, for the files of the installation."""
     has_own_code: bool = True
     """Whether the worker may write to its tree. If not, runs with the same files share one, and its prepared data."""
-    is_trial: bool = False
-    """Whether the worker must not change the large files in its tree."""
+    is_confined: bool = False
+    """Whether a sandbox stops all writes through symbolic links, so that the worker may read another run's files."""
 
 
 class Provisioner:
@@ -94,7 +94,7 @@ class Provisioner:
             named, sources = find_uploads(plan.patterns), find_uploads(list(plan.source_patterns))
             tree = f"{plan.worker_folder}/tree" if plan.has_own_code else shared_tree(named)
             uploads = list({upload.name: upload for upload in (plan.wheel, *named, *sources)}.values())
-            trees = [describe_tree(tree, named, uploads, is_writable=plan.has_own_code, is_trial=plan.is_trial)]
+            trees = [describe_tree(tree, named, uploads, is_writable=plan.has_own_code, is_confined=plan.is_confined)]
             trees += [describe_tree(plan.installation.sources, sources, uploads)] if sources else []
             patterns = list(map(remote_name, (*plan.patterns, *plan.source_patterns)))
             missing = find_missing(connection, uploads, patterns, self._on_progress, trees)
@@ -144,7 +144,7 @@ def describe_tree(
     uploads: Sequence[FileUpload],
     *,
     is_writable: bool = False,
-    is_trial: bool = False,
+    is_confined: bool = False,
 ) -> dict[str, Any]:
     """Describe a folder on the host that is to hold exactly `members`, which are among `uploads`."""
     names = {member.name for member in members}
@@ -153,7 +153,7 @@ def describe_tree(
         "name": name,
         "indices": indices,
         "is_writable": is_writable,
-        "is_trial": is_trial and is_writable,
+        "is_confined": is_confined and is_writable,
         "launcher": remote_name("/"),
     }
 

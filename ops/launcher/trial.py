@@ -226,7 +226,9 @@ class _Trial:
 
         unused, logs = Address.parse(self._state.address), LogSink(self._folder, host)
         first = logins.outcomes.pop(host)
-        return HostLink(host, replace(plan, make_job=make_job, is_trial=True), self._up.ssh_config, unused, logs, first)
+        is_confined = self._sandbox is not None and not self._sandbox.allowed  # any folder may hold the host's copies
+        trial_plan = replace(plan, make_job=make_job, is_confined=is_confined)
+        return HostLink(host, trial_plan, self._up.ssh_config, unused, logs, first)
 
     def _collect(self, watched: Mapping[str, _Watched], on_poll: Callable[[], None]) -> dict[str, TrialReport]:
         """Wait until every worker has reported and ended."""

@@ -25,9 +25,9 @@ def copy(fake_host, project):
     """Fill a run's tree, and return its working directory and the names of the files that were sent."""
     connection = fake_host.open()
 
-    def copy(run, *names, is_writable=True, is_trial=False):
+    def copy(run, *names, is_writable=True, is_confined=False):
         uploads = find_uploads([str(project / name) for name in names])
-        tree = describe_tree(f"runs/{run}/tree", uploads, uploads, is_writable=is_writable, is_trial=is_trial)
+        tree = describe_tree(f"runs/{run}/tree", uploads, uploads, is_writable=is_writable, is_confined=is_confined)
         missing = find_missing(connection, uploads, [], lambda _: None, [tree])
         send_files(connection, missing, lambda _: None)
         return fake_host.root / tree["name"] / remote_name(str(project)), [file.content.name for file, _ in missing]
@@ -106,7 +106,7 @@ def test_runs_of_0_14_0_no_longer_share_a_file_when_they_resume(large, copy):
 
 
 def test_a_trial_has_no_hard_link_through_which_its_sandbox_would_let_it_write(large, copy, fake_host):
-    file = copy("trial", "train.py", is_trial=True)[0] / "train.py"
+    file = copy("trial", "train.py", is_confined=True)[0] / "train.py"
     assert (file.read_text(), file.resolve().is_relative_to(fake_host.root / "files")) == ("old", True)
 
 

@@ -4,6 +4,7 @@ import io
 import tomllib
 from functools import cache
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from rich.console import Console
@@ -12,7 +13,7 @@ from isles.ops.follow.live import HostView, LineDisplay, ProgressView, render
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.logins import Logins
 from isles.ops.hosts.uploads import find_uploads, remote_name
-from isles.ops.launcher import host_plans, host_settings
+from isles.ops.launcher import host_plans, host_settings, trial
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.host_settings import check_hosts, with_hosts
 from isles.ops.launcher.keys import make_run_keys
@@ -315,3 +316,11 @@ def test_a_host_gets_its_own_validation_data_instead_of_the_operators(folder, ow
     command = planner._command(HOST, "/root", 1)
     used = command[command.index("--eval-data") + 1] if "--eval-data" in command else settings["eval_data"]
     assert used == (own and f"/root/{remote_name(str(Path(own).absolute()))}")
+
+
+@pytest.mark.parametrize(("allowed", "is_confined"), [([], True), (["/"], False), (["/home"], False), (None, False)])
+def test_only_a_trial_that_cannot_write_elsewhere_shares_the_files_of_a_run(folder, monkeypatch, allowed, is_confined):
+    monkeypatch.setattr(trial, "HostLink", lambda _host, plan, *_: plan)
+    monkeypatch.setattr(trial, "LogSink", Mock())
+    one = Mock(_sandbox=None if allowed is None else Mock(allowed=allowed), _state=Mock(address="127.0.0.1:7700"))
+    assert trial._Trial._connect(one, make_planner(folder), HOST, Mock()).is_confined == is_confined
