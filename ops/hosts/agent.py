@@ -341,7 +341,7 @@ class Agent:
         """Start the worker. Return an exit code if that fails."""
         address = Address(LOOPBACK, *(listener.getsockname()[1] for listener in self._listeners))
         try:
-            self._spool.declarations.begin_start()
+            self._spool.declarations.begin_start(is_private=job.has_own_data)
             write_secret(self._key, job.key)
             atomic_write(self._folder.config, job.config)
             os.chdir(job.directory)

@@ -74,6 +74,8 @@ class Job(_Message):
     """Time without a launcher after which the agent stops the worker; 0 for no limit."""
     may_be_private: bool = False
     """Whether the logs count as private until the worker declares that its data is shared."""
+    has_own_data: bool = False
+    """Whether the worker reads data that the launcher has not copied. Its logs are then private in any case."""
     is_temporary: bool = False
     """Whether the agent deletes the worker's folder when it exits."""
     allowed_writes: list[str] | None = None

@@ -36,9 +36,11 @@ class Declarations:
             return Privacy.PRIVATE
         return Privacy.UNDECIDED if may_be_private and DataUse.SHARED.name not in declared else Privacy.SHARED
 
-    def begin_start(self) -> None:
-        """Forget that the data was shared, since the script may have been edited."""
-        if DataUse.PRIVATE.name not in self._read():
+    def begin_start(self, *, is_private: bool = False) -> None:
+        """Forget that the data was shared, since the script may have been edited. `is_private` overrules the worker."""
+        if is_private:
+            self.path.write_text(f"{DataUse.PRIVATE.name}\n", encoding="ascii")
+        elif DataUse.PRIVATE.name not in self._read():
             self.path.unlink(missing_ok=True)
 
     def _read(self) -> list[str]:

@@ -120,7 +120,14 @@ class HostPlanner:
             num_ranks=num_ranks,
             orphan_seconds=float(own_timeout or self.broker_timeout_seconds),
             may_be_private=self._may_be_private,
+            has_own_data=self._has_own_data(host),
         )
+
+    def _has_own_data(self, host: Host) -> bool:
+        """Return whether `--set` gives a host a source that is not copied to it from this machine."""
+        own = own_sources(self.state.worker_settings, host.worker)
+        sources = [(name, source) for name, value in own.items() for source in split_sources(value) if source]
+        return not all(self._patterns(name, source) or self._is_named(source) for name, source in sources)
 
     @cached_property
     def _may_be_private(self) -> bool:

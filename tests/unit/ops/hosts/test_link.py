@@ -115,11 +115,11 @@ def test_a_worker_with_other_settings_is_stopped_instead_of_adopted(launcher):
     assert launcher.folder.errors("us-gpu1").read_text() == "drained\n"
 
 
-def test_a_worker_that_declares_private_data_keeps_its_output_on_the_host(launcher, fake_host):
+@pytest.mark.parametrize(("use", "has_own_data"), [("PRIVATE", False), ("SHARED", True)])
+def test_a_worker_with_private_data_keeps_its_output_on_the_host(launcher, fake_host, use, has_own_data):
     imports = "from isles.proto.observability.declaration import DataUse, declare"
-    link, _ = launcher.connect(
-        program=f"{imports}; declare(DataUse.PRIVATE); raise KeyError('Ann' + ' Lee')", is_temporary=True
-    )
+    program = f"{imports}; declare(DataUse.{use}); raise KeyError('Ann' + ' Lee')"
+    link, _ = launcher.connect(program=program, is_temporary=True, has_own_data=has_own_data)
     link.start_worker()
     until(lambda: link.worker_exit()[0], "the worker's exit")
     link.quit()

@@ -324,3 +324,17 @@ def test_only_a_trial_that_cannot_write_elsewhere_shares_the_files_of_a_run(fold
     monkeypatch.setattr(trial, "LogSink", Mock())
     one = Mock(_sandbox=None if allowed is None else Mock(allowed=allowed), _state=Mock(address="127.0.0.1:7700"))
     assert trial._Trial._connect(one, make_planner(folder), HOST, Mock()).is_confined == is_confined
+
+
+@pytest.mark.parametrize(
+    ("own", "is_private"),
+    [
+        ({}, False),
+        ({"data": "here.txt", "eval_data": ""}, False),
+        ({"data": "/only/on/host"}, True),
+        ({"data": "here.txt", "eval_data": "/only/on/host"}, True),
+    ],
+)
+def test_a_hosts_own_data_is_private_unless_it_is_copied_from_here(folder, own, is_private):
+    touch("here.txt")
+    assert make_planner(folder, **own).plan(HOST).make_job("/root", 0).has_own_data == is_private
