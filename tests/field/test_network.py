@@ -81,6 +81,7 @@ STARTERS = {
     "ops/chaos/targets.py": "a watchdog that resumes frozen processes if the injector dies",
     "ops/launcher/detach.py": "`isles up` itself, in a session of its own",
     "ops/processes/child_process.py": "everything that `isles up` supervises, with a log of its own",
+    "ops/processes/exit_guard.py": "none; it ends a supervised process that does not exit",
     "ops/processes/supervise.py": "the worker or evaluator of `isles supervise`",
     "proto/runtime/staging.py": "two renames, between which a kill of the writer must not fall",
     "ops/cli/finish.py": "`isles up`, which writes the results of a stopped run",

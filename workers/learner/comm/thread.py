@@ -271,9 +271,10 @@ class CommThread:
                         self._limit_lead(LeadLimited(0, outage="broker"))
         except IslesError as error:
             self.mailbox.fail(error)
-        except BaseException:
+        except BaseException as error:
             if not self._is_stopping:  # expected at shutdown, when the thread pool refuses new work
-                self.mailbox.fail(IslesError("This worker's communication thread died. See the traceback above."))
+                cause = f"{type(error).__name__}: {error}"
+                self.mailbox.fail(IslesError(f"This worker's communication thread died of {cause}"))
                 raise
         finally:
             self._worker.shutdown(wait=True, cancel_futures=True)

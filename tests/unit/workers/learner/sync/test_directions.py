@@ -8,6 +8,7 @@ import torch
 from isles.outer.merge.whitening.adaptive import whiten_adaptively
 from isles.proto.codec.factors import read_factors
 from isles.proto.codec.torch_codec import decode, encode
+from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.sync import directions
 from isles.workers.learner.tensors import windows
 from support.rounds import Worker, make_model
@@ -137,7 +138,7 @@ def test_a_round_may_be_made_in_inference_mode(has_room, device):
 def test_the_outer_goes_on_whitening_a_table_through_a_coarse_codec(monkeypatch):
     def share_of_leading_direction():
         table, momentum = Table("cpu"), torch.zeros(SHAPE)
-        place = table.worker.flat.places(0)[1].__replace__(start=0, stop=math.prod(SHAPE))
+        place = TensorSlice("table", 0, math.prod(SHAPE), SHAPE)
         lasting = table.draw(*SHAPE)
         for _ in range(8):
             table.dominant = 6 * table.draw(SHAPE[0], 1) * table.draw(1, SHAPE[1]) + lasting
