@@ -59,8 +59,8 @@ class OuterStepRule:
         step, factor = outer_step(facts, gain), round(facts.applied(gain) / facts.applied(facts.first_gain), 3)
         # Dropping part of the residual would shorten a step that is short, and that a boost cannot lengthen enough.
         is_short = facts.first_gain < GAIN_USUAL or (gain > GAIN_USUAL and facts.fleet.step_scale > 1)
-        # The added mean lengthens the step, which one learner that repeats a direction must not be able to cause.
-        omitted = {HALF_RESIDUAL: is_short, PERSISTENT_MEAN: self.run.sync.bounded_influence}
+        # The added mean lengthens the step. It must not exceed a boost's limit, or obey one learner's repeated deltas.
+        omitted = {HALF_RESIDUAL: is_short, PERSISTENT_MEAN: gain > GAIN_USUAL or self.run.sync.bounded_influence}
         return recipe.changed(
             merge_rule=step.merge_rule,
             learning_rate=step.rate,

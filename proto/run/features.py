@@ -48,7 +48,7 @@ ADAPTIVE_WHITENING: Final = "adaptive-whitening"
 WIDE_WHITENING: Final = "wide-whitening"
 """Whitening levels a wide matrix's leading directions, and widens its tiles."""
 PERSISTENT_MEAN: Final = "persistent-mean"
-"""A whitened tile also gets the plain mean, as far as that persists. The outer omits it if influence is bounded."""
+"""A whitened tile also gets the plain mean, as far as that persists. Omitted with a boost or bounded influence."""
 HALF_RESIDUAL: Final = "half-residual"
 """A whitened version applies only half of the downlink residual. The outer omits it where the step is already short."""
 

@@ -212,9 +212,10 @@ def test_the_boost_moves_no_further_than_one_machine(start, fleet, boost):
 
 
 @pytest.mark.parametrize("is_bounded", [False, True])
-def test_a_mean_that_persists_is_added_unless_influence_is_bounded(start, is_bounded):
-    recipe = start(count=8, bounded_influence=is_bounded).run(persistent, 2)[-1]
-    assert (PERSISTENT_MEAN in recipe.features) != is_bounded
+def test_a_mean_that_persists_is_added_without_a_boost_or_bounded_influence(start, is_bounded):
+    first, *_, boosted = start(count=8, bounded_influence=is_bounded).run(persistent, 12)
+    assert (PERSISTENT_MEAN in first.features) != is_bounded
+    assert PERSISTENT_MEAN not in boosted.features
 
 
 @pytest.mark.parametrize(("norm", "boost"), [(1.9, 1.732), (2.1, 1)])
