@@ -206,7 +206,7 @@ def test_no_module_imports_an_unsafe_module_at_run_time(package_files: list[Path
     done = subprocess.run(
         [sys.executable, "-P", "-c", IMPORT_EVERYTHING, *arguments], check=True, capture_output=True, text=True
     )
-    assert done.stdout == ""
+    assert done.stdout == "isles.ops.processes.landlock imports ctypes\n"  # see LANDLOCK
 
 
 def test_no_message_field_names_code_or_a_path() -> None:

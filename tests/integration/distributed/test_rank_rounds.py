@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 from isles import Learner
-from isles.workers.learner.distributed.channel import Channel
+from isles.workers.learner.distributed.channel import FRAME_BYTES, Channel
 from isles.workers.learner.sync import directions
 from isles.workers.learner.tensors import windows
 
@@ -24,7 +24,10 @@ FORMS = {"replicas": [Replicate()] * 3, "rows": [Shard(0)] * 3, "columns": [Shar
 
 
 def train(folder, form, rule, has_factors=False, up="step1.5", down="step1.5", shift=0):
-    """Return the weights, and the bytes per value that this rank sent in two cycles after the first."""
+    """Return the weights, and the bytes per value that this rank sent in two cycles after the first.
+
+    Messages of one frame do not count. The last ones of the first cycle may or may not fall into that time.
+    """
     if form == "plain" and dist.get_rank():
         return None
     generator, sent = torch.Generator().manual_seed(0), []
@@ -37,7 +40,7 @@ def train(folder, form, rule, has_factors=False, up="step1.5", down="step1.5", s
         return [distribute_tensor(one, mesh(a=2), [placement], src_data_rank=None) for one, placement in pairs]
 
     def count(lane, tensors, send=Channel.send):
-        sent.extend(one.nbytes for one in tensors.values())
+        sent.extend(one.nbytes for one in tensors.values() if one.nbytes != FRAME_BYTES)
         send(lane, tensors)
 
     model = nn.ParameterList(tensors())
@@ -65,14 +68,14 @@ def train(folder, form, rule, has_factors=False, up="step1.5", down="step1.5", s
 
 @pytest.mark.parametrize(
     ("form", "rule", "follower_bytes"),
-    [("replicas", "rebase", 0.05), ("rows", "blend", 0.22), ("columns", "rebase", 0.65)],
+    [("replicas", "rebase", 0.01), ("rows", "blend", 0.18), ("columns", "rebase", 0.61)],
 )
 def test_ranks_send_levels_and_train_as_one_process_does(ranks, tmp_path, form, rule, follower_bytes):
     expected, _ = ranks().run(train, tmp_path / "plain", "plain", rule)[0]
     (values, leader_sent), (other, follower_sent) = ranks().run(train, tmp_path / form, form, rule)
     assert values == other
-    assert leader_sent < 0.45  # an update and the own payload, of 1.4 bits a value each
-    assert follower_sent < follower_bytes  # 0.04 of it is the messages of the steps
+    assert leader_sent < 0.41  # an update and the own payload, of 1.4 bits a value each
+    assert follower_sent < follower_bytes
     is_other = (
         torch.tensor(values) - torch.tensor(expected)
     ).abs() > 1e-4  # loose values are rounded twice, which moves a few levels
