@@ -70,7 +70,7 @@ class StatusPoller:
         self.refusal: Refused | None = None
         """The broker's refusal of this client, if any."""
         self.crashes: Sequence[Crash] = ()
-        """What the run's launcher has seen. The caller sets it for the next views."""
+        """The crashes that the launcher has logged. The caller sets them, and later views show them."""
         self._error_text: str | None = None
 
     @property

@@ -9,7 +9,7 @@ import pytest
 from isles.ops.cli.main import run
 from isles.ops.processes import landlock
 from support.manual import ROOT
-from support.platforms import TRIAL_CONSENT, needs_landlock
+from support.platforms import TRIAL_CONSENT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -110,7 +110,6 @@ def test_a_script_that_takes_no_step_is_quoted(project, capsys, program, text):
     assert "--allow-writes" not in error
 
 
-@needs_landlock
 @pytest.mark.parametrize("path", ["../beside.txt", ".hidden/model.pt", "large.pt", "{project}/settings.txt"])
 def test_a_script_cannot_overwrite_a_file_and_is_told_so(project, capsys, monkeypatch, path):
     monkeypatch.setattr("isles.ops.hosts.bootstrap.OWN_COPY_BYTES", 4096)
@@ -122,7 +121,6 @@ def test_a_script_cannot_overwrite_a_file_and_is_told_so(project, capsys, monkey
     assert "--allow-writes FOLDER" in capsys.readouterr().err.splitlines()[-1]
 
 
-@needs_landlock
 def test_a_task_that_is_loaded_to_count_its_epoch_cannot_overwrite_a_file(project, capsys):
     (project / "overwriting_task.py").write_text("def make(settings):\n    open('../beside.txt', 'w')")
     assert run(["plan", "--workers=1", "--task=overwriting_task:make", "--epochs=1"]) == 2

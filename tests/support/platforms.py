@@ -8,6 +8,5 @@ from isles.ops.processes import landlock
 
 HAS_PROC = Path("/proc/self/status").exists()
 needs_linux = pytest.mark.skipif(not HAS_PROC, reason="needs /proc or a system call of Linux")
-needs_landlock = pytest.mark.skipif(not landlock.is_available(), reason="needs Landlock")
 TRIAL_CONSENT = () if landlock.is_available() else ("--allow-writes=/",)
 """The flags with which `isles plan` runs a script on this system."""

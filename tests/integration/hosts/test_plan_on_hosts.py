@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from support.manual import ROOT
-from support.platforms import TRIAL_CONSENT, needs_landlock
+from support.platforms import TRIAL_CONSENT
 from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -28,7 +28,6 @@ def test_a_host_and_its_link_are_timed_and_keep_no_run(site, tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
-@needs_landlock
 def test_a_trial_cannot_change_a_file_of_the_host(site, tmp_path):
     host = site.add_on_loopback("gpu1")
     (model := host.home / "model.pt").write_text("trained")

@@ -72,7 +72,7 @@ class RankModel:
         self.places: dict[str, TensorSlice] = {}
         """The synchronised tensors and stripes, by the names that the operations take."""
         self.slots: dict[str, TensorSlot] = {}
-        """Those of which this rank holds values."""
+        """The tensors and stripes that this rank holds, whole or in part."""
         self._checks = checks
         self.tensors: ModelTensors
         self.averages: Mapping[str, torch.Tensor] = {}

@@ -73,7 +73,7 @@ class Taken:
     theta: torch.Tensor
     """A private copy of the live parameters, [num_values] float32 on the host. Encoding may overwrite it."""
     directions: Directions | None = None
-    """What separates the factors of a fragment of parameters."""
+    """Finds the delta's factors. None for buffers."""
 
 
 class _FragmentLock:

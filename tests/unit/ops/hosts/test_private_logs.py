@@ -1,4 +1,4 @@
-"""What leaves a host whose data is, or may be, private."""
+"""A host whose data may be private keeps its logs."""
 
 import json
 from pathlib import Path

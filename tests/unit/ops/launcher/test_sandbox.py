@@ -1,4 +1,4 @@
-"""What code in a trial's sandbox can write. Each kind of write is made by the real library."""
+"""A trial's sandbox denies writes outside its folders, whichever library makes them. These tests need Landlock."""
 
 import os
 import re
@@ -15,9 +15,6 @@ from safetensors.torch import save_file
 from isles.ops.launcher.sandbox import Sandbox, denial_remedy
 from isles.ops.processes import landlock
 from isles.proto.errors import UsageError
-from support.platforms import needs_landlock
-
-pytestmark = needs_landlock
 
 
 def add_table(path):
