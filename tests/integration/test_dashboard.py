@@ -6,9 +6,10 @@ import re
 import struct
 import subprocess
 import sys
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from string import Template
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -67,8 +68,12 @@ class Deployment(ExitStack):
 
     def until(self, process, check):
         def attempt():
-            with suppress(OSError):
+            try:
                 return check()
+            except HTTPError as error:  # such as 503 from a server that is starting. It holds the open response
+                error.close()
+            except OSError:
+                pass
             return None
 
         def logs():

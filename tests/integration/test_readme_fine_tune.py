@@ -8,9 +8,9 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 
@@ -100,8 +100,10 @@ class GuideServer(Server):
         return self.words(self.line)
 
     def is_ready(self):
-        with suppress(OSError), urlopen(f"http://{HOST}:{self.port}/v1/models", timeout=WAIT_SECONDS):
-            return True
+        with suppress(OSError), closing(HTTPConnection(HOST, self.port, timeout=WAIT_SECONDS)) as connection:
+            connection.request("GET", "/v1/models")
+            with connection.getresponse() as response:
+                return response.status == 200
         return False
 
     def run(self, line):
