@@ -375,6 +375,8 @@ class MergeRecord(Part):
     """The factor by which they have lengthened it."""
     gain: NotNegative = 0.0
     """The gain from which the next round continues, although this one may apply less. 0 until one is measured."""
+    alignment_min: Share = 0.0
+    """Above this alignment, a whitened tile also gets part of the plain mean. 0 means never."""
 
     def digest(self) -> str:
         """Hash the packed fields. Defaults are omitted, so adding a field leaves existing digests unchanged."""

@@ -30,7 +30,6 @@ from isles.proto.run.features import (
     ADAPTIVE_WHITENING,
     FIXED_ORDER_SUMS,
     HALF_RESIDUAL,
-    PERSISTENT_MEAN,
     WIDE_WHITENING,
 )
 from isles.proto.run.manifest import TensorSlice, codecs_of
@@ -112,7 +111,7 @@ def outer_gradient(
             state.momentum,
             agreements,
             has_wide_rule=WIDE_WHITENING in recipe.features,
-            adds_mean=PERSISTENT_MEAN in recipe.features,
+            alignment_min=recipe.alignment_min,
             adapt_bands=adapt_bands,
         )
     elif recipe.merge_rule == "rda" and recipe.learning_rate and recipe.momentum:  # buffers have no momentum

@@ -10,13 +10,13 @@ from typing import Final
 
 from isles.outer.rounds.automatic import IntervalRule, RunMeasurements
 from isles.outer.rounds.fleet import Fleet
-from isles.outer.rounds.gain import GAIN_USUAL, Evidence, next_gain
+from isles.outer.rounds.gain import GAIN_USUAL, RISE_FROM, SHORT_ROUND_STEPS, Evidence, next_gain
 from isles.outer.rounds.momentum_history import Cosines
 from isles.outer.rounds.outer_step import RunFacts, outer_step
 from isles.outer.weights import median_of_known
 from isles.proto.messages import MergeRecord
 from isles.proto.rules.automatic import ROUNDS_MIN, WHITENED, WHITENING_COST
-from isles.proto.run.features import AUTO_INTERVAL, HALF_RESIDUAL, PERSISTENT_MEAN, STEP_SCALING
+from isles.proto.run.features import AUTO_INTERVAL, HALF_RESIDUAL, STEP_SCALING
 from isles.proto.run.ids import ContributionId
 
 MOSTLY_ONE: Final = 1.5
@@ -29,6 +29,9 @@ SHORT_RUN_ROUNDS: Final = 20
 """A run of so few rounds cannot afford to whiten its first."""
 WHITENING_ROUNDS_MIN: Final = 8
 """Rounds that a run needs to correct whitening. With four, it lost 20 to 30 % of the gain from scratch."""
+ALIGNMENT_LONG: Final = 0.35
+ALIGNMENT_SHORT: Final = 0.7
+"""The alignment that a tuned run stays below. In short rounds, the inner optimizers' momentum raises it."""
 
 
 @dataclass(frozen=True)
@@ -59,17 +62,28 @@ class OuterStepRule:
         step, factor = outer_step(facts, gain), round(facts.applied(gain) / facts.applied(facts.first_gain), 3)
         # Dropping part of the residual would shorten a step that is short, and that a boost cannot lengthen enough.
         is_short = facts.first_gain < GAIN_USUAL or (gain > GAIN_USUAL and facts.fleet.step_scale > 1)
-        # The added mean lengthens the step. It must not exceed a boost's limit, or obey one learner's repeated deltas.
-        omitted = {HALF_RESIDUAL: is_short, PERSISTENT_MEAN: gain > GAIN_USUAL or self.run.sync.bounded_influence}
-        return recipe.changed(
+        recipe = recipe.changed(
             merge_rule=step.merge_rule,
             learning_rate=step.rate,
             momentum=step.momentum,
             gain=known,
             brake=min(1.0, factor),
             boost=max(1.0, factor),
-            features=tuple(one for one in recipe.features if not omitted.get(one)),
+            features=tuple(one for one in recipe.features if one != HALF_RESIDUAL or not is_short),
         )
+        return recipe.changed(alignment_min=self._alignment_min(recipe, last, progress))
+
+    def _alignment_min(self, recipe: MergeRecord, last: MergeRecord | None, progress: float) -> float:
+        """Return the alignment above which a whitened tile also gets the mean, or 0 if none may."""
+        # The mean lengthens the step. It must not exceed a boost's limit, or obey one learner's repeated deltas.
+        if recipe.merge_rule != WHITENED or recipe.gain > GAIN_USUAL or self.run.sync.bounded_influence:
+            return 0.0
+        # Early on, the momentum still holds any rounds that were not whitened, and those align with every mean.
+        if progress < RISE_FROM and last is not None and not last.alignment_min:
+            return 0.0
+        steps = statistics.median_low(one.steps for one in recipe.ingredients)
+        shortness = SHORT_ROUND_STEPS / max(SHORT_ROUND_STEPS, steps)
+        return round(ALIGNMENT_LONG + shortness * (ALIGNMENT_SHORT - ALIGNMENT_LONG), 3)
 
     def facts(self, interval: int, features: Collection[str]) -> RunFacts:
         fleet = Fleet.of(self.run.learners, self.run.active)

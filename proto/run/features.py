@@ -47,8 +47,6 @@ ADAPTIVE_WHITENING: Final = "adaptive-whitening"
 """The deltas, not the tensors' names, decide how far the outer whitens."""
 WIDE_WHITENING: Final = "wide-whitening"
 """Whitening levels a wide matrix's leading directions, and widens its tiles."""
-PERSISTENT_MEAN: Final = "persistent-mean"
-"""A whitened tile also gets the plain mean, as far as that persists. Omitted with a boost or bounded influence."""
 HALF_RESIDUAL: Final = "half-residual"
 """A whitened version applies only half of the downlink residual. The outer omits it where the step is already short."""
 
@@ -57,7 +55,7 @@ def merge_features(features: Collection[str]) -> tuple[str, ...]:
     """Return the features of a new merge record in a run that has these."""
     added = [FIXED_ORDER_SUMS]
     if AUTO_OUTER_STEP in features:
-        added += [ADAPTIVE_WHITENING, WIDE_WHITENING, PERSISTENT_MEAN]
+        added += [ADAPTIVE_WHITENING, WIDE_WHITENING]
         if AUTO_INTERVAL in features and AUTO_CODEC in features:
             added.append(HALF_RESIDUAL)
     return (*features, *added)

@@ -11,8 +11,8 @@ Whitening adds a component that is orthogonal to G. If that is noise or overshoo
 round, and it then opposes the outer momentum. The strength falls with that correlation, which leaves the plain mean.
 
 Whitening also shrinks the dominant directions. That slows a run which still has far to go in them, as at its start.
-G then points along the momentum, round after round. With the feature `persistent-mean`, the persistence rises with
-that cosine, and brings the mean back. Without the feature it is 0.
+G then points along the momentum, round after round. The persistence rises with that cosine, and brings part of the mean
+back. It is 0 unless the merge record has an `alignment_min`.
 
 Vectors always get the mean, for which every automatic outer step is stable. With the feature `wide-whitening`, that
 module supplies the tiles and whitened(G) of a wide matrix.
@@ -40,9 +40,8 @@ from isles.proto.run.manifest import TensorSlice
 CORRELATION_OFF: Final = -0.35
 CORRELATION_FULL: Final = -0.15
 """The strength rises from 0 to 1 between these. A GPT is near 0, and a regression of low rank near -0.35."""
-ALIGNMENT_OFF: Final = 0.7
-ALIGNMENT_FULL: Final = 1.0
-"""The persistence rises to PERSISTENCE_MAX between these. A tuned GPT begins near 1, and soon falls below 0.6."""
+ALIGNMENT_RANGE: Final = 0.3
+"""The persistence is full this far above `alignment_min`."""
 PERSISTENCE_MAX: Final = 0.5
 """With the usual gain of 2, the mean then counts once. All of it overshot at the start of a tuned run."""
 SAMPLE_ROWS: Final = 1024
@@ -57,7 +56,7 @@ class GradientView(NamedTuple):
     values: Vector
     momentum: Vector | None
     agreement: float
-    adds_mean: bool = False
+    alignment_min: float = 0.0
 
     def split(self, views_of: Callable[[Vector], Iterable[Vector]]) -> list[GradientView]:
         views = list(views_of(self.values))
@@ -76,13 +75,12 @@ def whiten_adaptively(
     agreements: Mapping[int, float],
     *,
     has_wide_rule: bool = False,
-    adds_mean: bool = False,
+    alignment_min: float = 0.0,
     adapt_bands: AdaptBands | None = None,
 ) -> None:
     """Apply the rule `whitened` in place to the [n] float32 result of `rda`. `agreements` are by tensor offset.
 
-    `has_wide_rule` is the feature `wide-whitening`, and `adapt_bands` a faster way to compute that rule. `adds_mean` is
-    the feature `persistent-mean`.
+    `has_wide_rule` is the feature `wide-whitening`. `adapt_bands` is a faster way to compute that rule.
     """
     tiles: list[GradientView] = []
     bands: list[GradientView] = []
@@ -90,7 +88,7 @@ def whiten_adaptively(
         matrices, agreement = list(tall_matrices(gradient, tensor)), agreements[tensor.start]
         pasts = [None] * len(matrices) if momentum is None else list(tall_matrices(momentum, tensor))
         for matrix, past in zip(matrices, pasts, strict=True):
-            view = GradientView(matrix, past, agreement, adds_mean)
+            view = GradientView(matrix, past, agreement, alignment_min)
             if has_wide_rule and is_wide(matrix):
                 bands += view.split(bands_of)
             else:
@@ -153,18 +151,18 @@ def _blend(white: Vector, plain: GradientView, stride: int) -> None:
     with np.errstate(over="ignore", invalid="ignore"):  # the outer step reports non-finite values
         x, y, z = (np.array(one[::stride], np.float64, order="C") for one in (white, plain.momentum, plain.values))
         products = _dot(x, x), _dot(y, y), _dot(z, z), _dot(x, y), _dot(x, z), _dot(y, z)
-        strength, share = shares_of(products, adds_mean=plain.adds_mean)
+        strength, share = shares_of(products, plain.alignment_min)
         if share:
             white[:] = white * np.float32(strength) + plain.values * np.float32(share * plain.agreement)
 
 
-def shares_of(products: Sequence[float], *, adds_mean: bool) -> tuple[float, float]:
+def shares_of(products: Sequence[float], alignment_min: float) -> tuple[float, float]:
     """Return the strength and the plain mean's share.
 
     `products` are xx, yy, zz, xy, xz and yz for x, the whitened tile, y, the momentum, and z, the plain tile.
     """
     strength = _ramp(_partial_correlation(*products), CORRELATION_OFF, CORRELATION_FULL)
-    persistence = _ramp(_alignment(*products), ALIGNMENT_OFF, ALIGNMENT_FULL) if adds_mean else 0.0
+    persistence = _ramp(_alignment(*products), alignment_min, alignment_min + ALIGNMENT_RANGE) if alignment_min else 0.0
     return strength, max(1 - strength, PERSISTENCE_MAX * persistence)
 
 

@@ -13,7 +13,7 @@ from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.outer.screening.sketch import MOMENTUM_SKETCH_VALUES, momentum_sketch
 from isles.proto.messages import Committed
 from isles.proto.rules.automatic import AUTOMATIC
-from isles.proto.run.features import AUTO_INTERVAL, PERSISTENT_MEAN, merge_features
+from isles.proto.run.features import AUTO_INTERVAL, merge_features
 from isles.proto.run.record import Budget, SyncSettings
 
 TOKENS = 10**9
@@ -214,8 +214,27 @@ def test_the_boost_moves_no_further_than_one_machine(start, fleet, boost):
 @pytest.mark.parametrize("is_bounded", [False, True])
 def test_a_mean_that_persists_is_added_without_a_boost_or_bounded_influence(start, is_bounded):
     first, *_, boosted = start(count=8, bounded_influence=is_bounded).run(persistent, 12)
-    assert (PERSISTENT_MEAN in first.features) != is_bounded
-    assert PERSISTENT_MEAN not in boosted.features
+    assert (first.alignment_min > 0) != is_bounded
+    assert boosted.alignment_min == 0
+
+
+@pytest.mark.parametrize(("steps", "least"), [(2, 0.7), (5, 0.7), (10, 0.525), (100, 0.368)])
+def test_the_mean_of_longer_deltas_persists_at_a_lower_alignment(start, steps, least):
+    fragment = start()
+    fragment.rows = [one.changed(steps=steps) for one in fragment.rows]
+    assert fragment.commit(DIRECTION).alignment_min == pytest.approx(least, abs=0.002)
+
+
+@pytest.mark.parametrize("first_norm", [1.0, 1e-6], ids=["whitened", "barely moved"])
+def test_early_rounds_add_the_mean_only_if_all_were_whitened(start, first_norm):
+    fragment = start()
+    fragment.norms = {one.learner: first_norm for one in fragment.learners}
+    first = fragment.commit(DIRECTION, progress=0.01)
+    fragment.norms = {}
+    early, later = (fragment.commit(DIRECTION, progress) for progress in (0.05, 0.15))
+    assert (early.merge_rule, early.alignment_min > 0) == ("whitened", first_norm == 1)
+    assert (first.merge_rule == "whitened") == (first_norm == 1)
+    assert later.alignment_min > 0
 
 
 @pytest.mark.parametrize(("norm", "boost"), [(1.9, 1.732), (2.1, 1)])

@@ -16,7 +16,6 @@ from isles.proto.run.features import (
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
     HALF_RESIDUAL,
-    PERSISTENT_MEAN,
     STEP_SCALING,
     WIDE_WHITENING,
     merge_features,
@@ -110,7 +109,6 @@ def test_a_change_fixes_only_its_part():
         ADAPTIVE_WHITENING,
         STEP_SCALING,
         WIDE_WHITENING,
-        PERSISTENT_MEAN,
         HALF_RESIDUAL,
     }
 

@@ -97,9 +97,9 @@ def test_only_an_early_automatic_outer_step_multiplied_the_decay(fields, is_mult
     [
         ((), ()),
         (("auto-interval", "auto-codec"), ()),
-        (("auto-outer-step", "auto-interval"), ("adaptive-whitening", "wide-whitening", "persistent-mean")),
-        (("auto-outer-step", "auto-codec"), ("adaptive-whitening", "wide-whitening", "persistent-mean")),
-        (RUN_FEATURES, ("adaptive-whitening", "wide-whitening", "persistent-mean", "half-residual")),
+        (("auto-outer-step", "auto-interval"), ("adaptive-whitening", "wide-whitening")),
+        (("auto-outer-step", "auto-codec"), ("adaptive-whitening", "wide-whitening")),
+        (RUN_FEATURES, ("adaptive-whitening", "wide-whitening", "half-residual")),
     ],
 )
 def test_a_new_merge_record_lists_the_arithmetic_that_follows_from_the_run(features, added):

@@ -71,7 +71,7 @@ def test_a_mean_that_persists_is_added_to_the_whitened_delta(alignment, share, a
     cosine = alignment * (white @ DELTA) / (DELTA @ DELTA)
     momentum = (basis * np.sign(np.diag(triangle))) @ [cosine, 0, np.sqrt(1 - cosine**2)]
     found = DELTA.copy()
-    whiten_adaptively(found, MATRIX, momentum.astype(np.float32), {0: 0.6}, adds_mean=adds_mean)
+    whiten_adaptively(found, MATRIX, momentum.astype(np.float32), {0: 0.6}, alignment_min=0.7 * adds_mean)
     expected = white + adds_mean * share * 0.6 * DELTA
     assert np.linalg.norm(found - expected) < 1e-3 * np.linalg.norm(expected)
 

@@ -47,7 +47,9 @@ class DirtyPool(VectorPool):
 
 def whitened(gradient, slices, momentum, adapt_bands=None):
     result, agreements = gradient.copy(), {one.start: 0.6 for one in slices}
-    whiten_adaptively(result, slices, momentum, agreements, has_wide_rule=True, adds_mean=True, adapt_bands=adapt_bands)
+    whiten_adaptively(
+        result, slices, momentum, agreements, has_wide_rule=True, alignment_min=0.7, adapt_bands=adapt_bands
+    )
     return result
 
 
