@@ -1,10 +1,12 @@
 """Compare isles, data parallel and one machine in a run of 20 tokens per parameter, on a slow link.
 
-    python -P benchmarks/wan/long_run.py --json PATH [--plot PATH] [--minutes N]
+    python -P benchmarks/wan/long_run.py --json PATH [--plot PATH] [--minutes N] [--vocabulary]
 
 The loop, the links and the speed-up are those of `loss.py`. The GPT is smaller, so that two cores can train it that
 long. All use Muon, and one machine also tries AdamW. One machine and data parallel get their best rate and weight
 decay. isles trains in real processes with those of one machine, which is what users bring.
+
+`--vocabulary` trains a shorter run of a GPT with word pieces instead, in about an hour. It searches only the rate.
 
 Allow about two hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
 run failed, or if isles is no faster than the best single machine at the full size. Training requires Linux, root, and
@@ -42,6 +44,8 @@ from isles.proto.runtime.cores import available_cores
 
 RECIPE: Final = Job(layers=4, width=64, steps=4500, pace_seconds=0.1, megabits=0.5, rate=0.008, weight_decay=0.1)
 """The searches start from it. The broker's link needs 19 steps for three deltas, about as in `loss.py`."""
+VOCABULARY: Final = replace(RECIPE, vocabulary=4096, steps=1200, pace_seconds=0.2, rate=0.004, weight_decay=0.01)
+"""Its table holds 57 % of the weights. The broker's link needs as many steps as for `RECIPE`."""
 DECAY_STEP: Final = 0.25
 """The ratio of one weight decay in a search to the one before."""
 LABELS: Final = {
@@ -77,9 +81,11 @@ class LongStudy(Study):
 
     def rows(self) -> dict[str, Row]:
         """Return the rows of `LABELS`."""
-        preset = replace(self.isles_job(), preset=PRESET)
-        rows = self.alone(MUON), self.data_parallel(MUON), mean_row(self.real_runs()), self.runs.row(preset)
-        return dict(zip(LABELS, rows, strict=True))
+        return self._main_rows() | {"preset": self.runs.row(replace(self.isles_job(), preset=PRESET))}
+
+    def _main_rows(self) -> dict[str, Row]:
+        alone, parallel = self.alone(MUON), self.data_parallel(MUON)
+        return {"alone": alone, "data-parallel": parallel, "isles": mean_row(self.real_runs())}
 
     def isles_job(self, optimizer: str = MUON, fraction: float = 1.0) -> Job:
         """Return isles with the best rate and weight decay of one machine."""
@@ -88,6 +94,16 @@ class LongStudy(Study):
 
     def real_runs(self) -> list[Row]:
         return [self.runs.row(replace(self.isles_job(), repeat=repeat)) for repeat in range(NUM_RUNS)]
+
+
+class VocabularyStudy(LongStudy):
+    """Searches only the rate, since its run is too short for the decay to matter. It has no row for the preset."""
+
+    def _finely_tuned(self, method: str, job: Job, trial: Callable[[Job], Row]) -> Job:
+        return self._tuned(f"{method}, {job.optimizer}, {job.steps} steps", job, trial)
+
+    def rows(self) -> dict[str, Row]:
+        return self._main_rows()
 
 
 def _with_less_decay(job: Job) -> Job:
@@ -119,7 +135,7 @@ def show(study: LongStudy, plot: Path | None) -> int:
             draw(study.rows(), plot)
         gains = {label: study.speed_up_over_best(row)[0] for label, row in ours.items()}
         limits = (Limit(f"{label}: the speed-up over the best", gain, above=1) for label, gain in gains.items())
-        return exit_code(limits if study.base == RECIPE else ())
+        return exit_code(limits if study.base in (RECIPE, VOCABULARY) else ())
     print("Some runs are missing. Repeat the command without --minutes to train them.")
     return 0
 
@@ -130,22 +146,25 @@ def main() -> int:
     parser.add_argument("--plot", type=Path, help="SVG or PNG file")
     parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time; 0 only reports")
     parser.add_argument("--short", action="store_true", help="smoke test: a tiny model, and no search of the rate")
+    parser.add_argument("--vocabulary", action="store_true", help="train the GPT with word pieces")
     arguments = parser.parse_args()
     if arguments.plot:
         check_plot(arguments.plot)
-    base, search_steps = (SHORT, 0) if arguments.short else (RECIPE, RECIPE.steps)
+    kind, full = (VocabularyStudy, VOCABULARY) if arguments.vocabulary else (LongStudy, RECIPE)
+    short = replace(SHORT, vocabulary=full.vocabulary // 8, width=32) if full.vocabulary else SHORT
+    base, search_steps = (short, 0) if arguments.short else (full, full.steps)
     if not arguments.minutes:
         if not (arguments.json and arguments.json.is_file()):
             parser.error("--minutes 0 needs an existing file as --json")
         if (runs := Runs.read(arguments.json)).base != base:
             parser.error(f"{arguments.json} has runs of another size: pass the flags that made it")
-        return show(LongStudy(runs, search_steps), arguments.plot)
+        return show(kind(runs, search_steps), arguments.plot)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # removes the sites and their processes
     announce()
     if reason := unsupported_reason():
         print(f"nothing was measured: {reason}")
         return 0 if arguments.short else 2
-    study = LongStudy(Runs(base, arguments.json), search_steps)
+    study = kind(Runs(base, arguments.json), search_steps)
     study.runs.deadline = time.monotonic() + 60 * arguments.minutes
     is_sound = attempt(partial(list, table(study)))
     code = show(study, arguments.plot)

@@ -72,6 +72,8 @@ class Job:
     text: str = ""
     library: str = "/usr/lib/python3.11"
     """The standard library that is the text, unless there is a file. That of this Python if empty."""
+    vocabulary: int = 0
+    """Word pieces of a GPT with a tied table, which reads random windows of the library. 0 is the byte-level GPT."""
     layers: int = 5
     width: int = 256
     heads: int = 4

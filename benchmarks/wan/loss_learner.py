@@ -27,6 +27,7 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_para
 from benchmarks.convergence.simulator import RoundTime, Simulator, shards_of
 from benchmarks.quality.cases import FIXED, ISLES
 from benchmarks.quality.training import features_of, gpt_task
+from benchmarks.quality.vocabulary import Shape, VocabularyTask
 from benchmarks.wan.learner import Alone, Method
 from benchmarks.wan.loss_job import MARKS, TORCHFT, Job, Result
 from benchmarks.wan.run import BROKER
@@ -40,6 +41,8 @@ from isles.workers.learner import Learner
 from isles.workers.learner.sync import costs
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.data.corpus import library_paths, standard_library
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.tasks.configured import Batch
 from isles.workers.trainer.tasks.gpt import GPTTask
 
 POLL_SECONDS: Final = 0.1
@@ -53,6 +56,10 @@ def make_task(job: Job) -> GPTTask:
             Path(folder, path).parent.mkdir(parents=True, exist_ok=True)
             Path(folder, path).symlink_to(library / path)
         text = Path(job.text or folder)
+        if job.vocabulary:
+            words = Shape(job.vocabulary, width=job.width, layers=job.layers, context=job.context)
+            schedule = LearningRateSchedule(job.rate)
+            return cast("GPTTask", VocabularyTask(text, schedule, words, job.optimizer, job.weight_decay))
         task = gpt_task(text, job.rate, job.optimizer, job.width, weight_decay=job.weight_decay, **shape)
     return cast("GPTTask", task)
 
@@ -186,8 +193,8 @@ class Training:
         self._computed_at = time.monotonic() + self._pace_seconds
         for group in self._optimizer.param_groups:
             group["lr"] = self._task.schedule.at(progress)
-        inputs, targets = map(torch.cat, zip(*(text.next_batch() for text in self._texts), strict=True))
-        self._task.loss(self._model, (inputs, targets)).backward()  # type: ignore[no-untyped-call]
+        batch = tuple(map(torch.cat, zip(*(text.next_batch() for text in self._texts), strict=True)))
+        self._task.loss(self._model, cast("Batch", batch)).backward()  # type: ignore[no-untyped-call]
         clip_grad_norm_(self._model.parameters(), self._task.gradient_norm_max)
         self._optimizer.step()
         self._optimizer.zero_grad()

@@ -169,7 +169,9 @@ def draw(rows: dict[str, Row], path: Path) -> None:
     job, result = next(iter(shown.values()))
     finals = [row.loss for row in shown.values()]
     axes.set_title(f"A GPT of {result['parameters']:,} parameters on {job.learners} machines at {job.shape}")
-    axes.set(xlabel="Minutes, for equal tokens", ylabel="Validation loss, nats per byte")
+    axes.set(
+        xlabel="Minutes, for equal tokens", ylabel=f"Validation loss, nats per {'token' if job.vocabulary else 'byte'}"
+    )
     axes.set(xlim=(0, None), ylim=(0.96 * min(finals), 1.4 * max(finals)))
     axes.legend(edgecolor="none", framealpha=1, loc="upper right")
     save(figure, path)
