@@ -6,7 +6,8 @@ The loop, the links and the speed-up are those of `loss.py`. The GPT is smaller,
 long. All use Muon, and one machine also tries AdamW. One machine and data parallel get their best rate and weight
 decay. isles trains in real processes with those of one machine, which is what users bring.
 
-`--vocabulary` trains a shorter run of a GPT with word pieces instead, in about an hour. It searches only the rate.
+`--vocabulary` trains a shorter run of a GPT with word pieces instead, in about an hour. It searches only the rate,
+and only with Muon.
 
 Allow about two hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if a
 run failed, or if isles is no faster than the best single machine at the full size. Training requires Linux, root, and
@@ -33,6 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 
 from benchmarks.measure.host import announce
 from benchmarks.measure.limits import Limit, exit_code
+from benchmarks.quality.cases import steps_to_reach
 from benchmarks.wan.links import unsupported_reason
 from benchmarks.wan.loss import SHORT, attempt
 from benchmarks.wan.loss_job import MUON, Job, RunError
@@ -104,6 +106,18 @@ class VocabularyStudy(LongStudy):
 
     def rows(self) -> dict[str, Row]:
         return self._main_rows()
+
+    def speed_up_over_best(self, row: Row) -> tuple[float, str]:
+        """One machine may also accumulate the fleet's batch, which is data parallel's run on one machine."""
+        curve: list[tuple[float, float]] = []
+        for halvings in range(self.base.steps.bit_length()):
+            found = self.data_parallel(MUON, 0.5**halvings)
+            curve.insert(0, (found.job.learners * found.job.steps, found.loss))
+            if found.loss > row.loss:
+                break
+        found_steps = steps_to_reach(row.loss, curve)
+        pooled = [(found_steps * self.base.pace_seconds / row.seconds, "")] if found_steps else []
+        return min([self.speed_up(row, MUON), *pooled])
 
 
 def _with_less_decay(job: Job) -> Job:
