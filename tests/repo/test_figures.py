@@ -54,6 +54,14 @@ def long_study(monkeypatch):
 
 
 @pytest.fixture
+def vocabulary_study(monkeypatch):
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.wan.long_run import VOCABULARY, Runs, VocabularyStudy
+
+    return VocabularyStudy(Runs.read(ROOT / "benchmarks/wan/vocabulary.json"), VOCABULARY.steps)
+
+
+@pytest.fixture
 def rows(study):
     from benchmarks.wan.loss_report import saved_rows
 
@@ -96,9 +104,10 @@ def gain(study, row):
     return f"{bound}{ratio:.1f}"
 
 
-def test_the_readmes_table_follows_from_the_runs(study, rows, long_study):
-    muon = long_study.rows()
+def test_the_readmes_table_follows_from_the_runs(study, rows, long_study, vocabulary_study):
+    muon, words = long_study.rows(), vocabulary_study.rows()
     expected = [
+        [gain(vocabulary_study, words["isles"]), gap(words["isles"], words["data-parallel"])],
         [gain(long_study, muon["isles"]), gap(muon["isles"], muon["data-parallel"])],
         [gain(long_study, muon["preset"]), gap(muon["preset"], muon["data-parallel"])],
         [gain(study, rows["isles"]), gap(rows["isles"], rows["data-parallel"])],
@@ -131,6 +140,16 @@ def test_the_long_runs_tables_and_figures_follow_from_its_runs(long_study):
     for page, lines in ((MANUAL, table(long_study)), (METHOD, search_table(long_study))):
         assert "\n".join(lines) + "\n" in read(page)
     assert not absent(MANUAL, f"1/{long_study.rows()['isles'].traffic_saving:.0f} of data parallel's traffic")
+
+
+def test_the_vocabularys_tables_follow_from_its_runs(vocabulary_study):
+    from benchmarks.wan.long_run import VOCABULARY, table
+    from benchmarks.wan.loss_report import search_table
+
+    assert vocabulary_study.base == VOCABULARY
+    for page, lines in ((MANUAL, table(vocabulary_study)), (METHOD, search_table(vocabulary_study))):
+        assert "\n".join(lines) + "\n" in read(page)
+    assert not absent_figures(MANUAL, f"1/{vocabulary_study.rows()['isles'].traffic_saving:.0f}")
 
 
 def test_the_plot_shows_the_published_runs(long_study):

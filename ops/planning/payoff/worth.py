@@ -40,6 +40,10 @@ LONG_RUNS: Final[Mapping[int, Mapping[int, float]]] = {1: {4: 5.34, 8: 12.58}, 4
 """The same for one workload with `LONG_STEPS`. One machine's weight decay was not tuned, so these are upper ends."""
 TUNED_WORTH: Final = 2.76
 """The lowest worth of four real workers on a slow link against a tuned machine. It scales the lower ends."""
+VOCABULARY_STEPS: Final = 1200
+VOCABULARY_ROUND_STEPS: Final = 30
+VOCABULARY_WORTH: Final = 1.35
+"""The lowest worth of four real workers with a token table, against a machine whose batch is tuned too."""
 STEPS_MIN: Final = 10
 """With so few steps, workers are taken to be worth only one machine."""
 WORKERS_MAX: Final = 8
@@ -54,6 +58,16 @@ def worth(num_workers: float, num_steps: float, round_steps: float) -> Range:
         num_steps: That worker's steps in the run.
         round_steps: Its steps in the time of a round.
     """
+    by_steps = _of_byte_models(num_workers, round_steps)
+    usual = _interpolate(by_steps, VOCABULARY_STEPS)
+    expected = _interpolate(_of_byte_models(4, VOCABULARY_ROUND_STEPS), VOCABULARY_STEPS).low
+    lowered = usual.low ** math.log(VOCABULARY_WORTH, expected)  # a worth of 1 stays
+    by_steps[VOCABULARY_STEPS] = Range(min(usual.low, lowered), usual.high)
+    return _interpolate({STEPS_MIN: Range(min(1.0, by_steps[100].low), 1.0), **by_steps}, num_steps)
+
+
+def _of_byte_models(num_workers: float, round_steps: float) -> dict[int, Range]:
+    """Return a worker's steps -> the worth, for the models without a token table."""
     tuned = TUNED_WORTH / LONG_RUNS[48][4]
     long_runs = {steps: {count: (tuned * one, one) for count, one in row.items()} for steps, row in LONG_RUNS.items()}
 
@@ -62,11 +76,10 @@ def worth(num_workers: float, num_steps: float, round_steps: float) -> Range:
         low, high = _interpolate({1: Range(1.0, 1.0), **capped}, num_workers)
         return Range(low, high * math.sqrt(max(1.0, num_workers / WORKERS_MAX)))
 
-    by_steps = {
+    return {
         steps: _interpolate({length: of_workers(row) for length, row in table.items()}, round_steps)
         for steps, table in {**SHORT_RUNS, LONG_STEPS: long_runs}.items()
     }
-    return _interpolate({STEPS_MIN: Range(min(1.0, by_steps[100].low), 1.0), **by_steps}, num_steps)
 
 
 def is_measured(num_workers: float, num_steps: float) -> bool:

@@ -45,3 +45,13 @@ def test_the_lower_end_is_that_of_the_worst_real_run(monkeypatch):
     study = LongStudy(Runs.read(ROOT / "benchmarks/wan/long_run.json"), RECIPE.steps)
     seconds = min(study.speed_up_over_best(row)[0] * row.seconds for row in study.real_runs())
     assert pytest.approx(seconds / RECIPE.pace_seconds / RECIPE.steps, abs=0.006) == TUNED_WORTH
+
+
+def test_the_range_reaches_down_to_the_worst_run_with_a_real_vocabulary(monkeypatch):
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.wan.long_run import VOCABULARY, Runs, VocabularyStudy
+
+    study = VocabularyStudy(Runs.read(ROOT / "benchmarks/wan/vocabulary.json"), VOCABULARY.steps)
+    seconds = min(study.speed_up_over_best(row)[0] * row.seconds for row in study.real_runs())
+    measured = seconds / VOCABULARY.pace_seconds / VOCABULARY.steps
+    assert worth(4, VOCABULARY.steps, 30).low == pytest.approx(measured, abs=0.006)
