@@ -42,7 +42,6 @@ from isles.workers.learner.sync import costs
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.data.corpus import library_paths, standard_library
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
-from isles.workers.trainer.tasks.configured import Batch
 from isles.workers.trainer.tasks.gpt import GPTTask
 
 POLL_SECONDS: Final = 0.1
@@ -194,7 +193,7 @@ class Training:
         for group in self._optimizer.param_groups:
             group["lr"] = self._task.schedule.at(progress)
         batch = tuple(map(torch.cat, zip(*(text.next_batch() for text in self._texts), strict=True)))
-        self._task.loss(self._model, cast("Batch", batch)).backward()  # type: ignore[no-untyped-call]
+        self._task.loss(self._model, cast("tuple[Tensor, Tensor]", batch)).backward()  # type: ignore[no-untyped-call]
         clip_grad_norm_(self._model.parameters(), self._task.gradient_norm_max)
         self._optimizer.step()
         self._optimizer.zero_grad()
