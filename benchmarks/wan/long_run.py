@@ -99,7 +99,7 @@ class LongStudy(Study):
 
 
 class VocabularyStudy(LongStudy):
-    """Searches only the rate, since its run is too short for the decay to matter. It has no row for the preset."""
+    """Searches only the rate, with a fixed weight decay. It has no row for the preset."""
 
     def _finely_tuned(self, method: str, job: Job, trial: Callable[[Job], Row]) -> Job:
         return self._tuned(f"{method}, {job.optimizer}, {job.steps} steps", job, trial)

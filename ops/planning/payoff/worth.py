@@ -58,15 +58,15 @@ def worth(num_workers: float, num_steps: float, round_steps: float) -> Range:
         num_steps: That worker's steps in the run.
         round_steps: Its steps in the time of a round.
     """
-    by_steps = _of_byte_models(num_workers, round_steps)
+    by_steps = _without_vocabulary(num_workers, round_steps)
     usual = _interpolate(by_steps, VOCABULARY_STEPS)
-    expected = _interpolate(_of_byte_models(4, VOCABULARY_ROUND_STEPS), VOCABULARY_STEPS).low
+    expected = _interpolate(_without_vocabulary(4, VOCABULARY_ROUND_STEPS), VOCABULARY_STEPS).low
     lowered = usual.low ** math.log(VOCABULARY_WORTH, expected)  # a worth of 1 stays
     by_steps[VOCABULARY_STEPS] = Range(min(usual.low, lowered), usual.high)
     return _interpolate({STEPS_MIN: Range(min(1.0, by_steps[100].low), 1.0), **by_steps}, num_steps)
 
 
-def _of_byte_models(num_workers: float, round_steps: float) -> dict[int, Range]:
+def _without_vocabulary(num_workers: float, round_steps: float) -> dict[int, Range]:
     """Return a worker's steps -> the worth, for the models without a token table."""
     tuned = TUNED_WORTH / LONG_RUNS[48][4]
     long_runs = {steps: {count: (tuned * one, one) for count, one in row.items()} for steps, row in LONG_RUNS.items()}
