@@ -17,7 +17,13 @@ from isles.proto.transport.address import Address
 
 WORKERS: Final = 4
 MBIT, ROUND_TRIP_MS = 100, 50
-BASELINES: Final = {"data-parallel": (1, WORKERS), "one-machine": (WORKERS, 1), "one-machine-same-steps": (1, 1)}
+BASELINES: Final = {
+    "data-parallel": (1, WORKERS),
+    "data-parallel-half": (0.5, WORKERS),
+    "one-machine": (WORKERS, 1),
+    "one-machine-half": (WORKERS / 2, 1),
+    "one-machine-same-steps": (1, 1),
+}
 """Name -> its steps and its batch, relative to a worker's."""
 FLEET: Final = "four-workers"
 COLUMNS: Final = {
@@ -44,7 +50,7 @@ def measure(setup: Setup, report: Report, deadline: float, *, kills: bool) -> No
         stack.enter_context(fleet.start_gpt(shape, steps=WORKERS * steps, victim="local-1" if kills else ""))
         baselines = {
             name: stack.enter_context(
-                Job(setup, name).start_gpt(shape, steps=length * steps, accumulation=batch, reads_loss=False)
+                Job(setup, name).start_gpt(shape, steps=int(length * steps), accumulation=batch, reads_loss=False)
             )
             for name, (length, batch) in BASELINES.items()
         }

@@ -10,8 +10,8 @@ VOCABULARY: Final = 50_304
 BATCH_SIZE: Final = 16
 OVERHEAD_GIB: Final = 4.0, 0.75
 """Estimated GPU memory of one process of that part: its fixed share, and that of each row of the batch."""
-FLEET_GIB: Final = 1.25, 0.2
-FLEET_PROCESSES: Final = 7
+FLEET_GIB: Final = 1.5, 0.2
+FLEET_PROCESSES: Final = 9
 WAY_GIB: Final = 3.0
 """Mostly the CUDA contexts of three processes."""
 WAY_CORES: Final = 1.5
@@ -30,8 +30,8 @@ class Shape:
 class Sizes:
     overhead: Shape = Shape(width=768, depth=12, context=1024)
     overhead_steps: int = 600
-    fleet: Shape = Shape(width=384, depth=6, context=512)
-    fleet_steps: int = 1200
+    fleet: Shape = Shape(width=512, depth=6, context=512)
+    fleet_steps: int = 2400
     """For each worker."""
     way_steps: int = 1500
     ways_at_once: int = 1

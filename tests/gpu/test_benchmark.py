@@ -59,4 +59,4 @@ def test_cases_that_run_out_of_time_are_all_named_and_fail_the_command(measure):
 def test_every_case_passes(measure, variables):
     ended, parts = measure(**variables)
     assert ended.returncode == 0, ended.stdout
-    assert {name: len(part["rows"]) for name, part in parts.items()} == {"ways": 10, "overhead": 4, "fleet": 4}
+    assert {name: len(part["rows"]) for name, part in parts.items()} == {"ways": 10, "overhead": 4, "fleet": 6}
