@@ -8,6 +8,7 @@ Descriptions come from docstrings and settings models, except those of log event
 
 from __future__ import annotations
 
+import annotationlib
 import ast
 import importlib
 import inspect
@@ -478,7 +479,7 @@ def constructor_lines(cls: type[Any]) -> list[str]:
     """Render a class's `__init__`, or its fields if the constructor is generated."""
     node = class_nodes(sys.modules[cls.__module__])[cls.__name__]
     has_own = any(isinstance(one, ast.FunctionDef) and one.name == "__init__" for one in node.body)
-    if has_own or cls is package.Learner:
+    if has_own:
         return [*signature_lines(cls.__name__, cls.__init__), *docstring_lines(cls.__init__)]
     texts = texts_after(node.body)
     rows = []
@@ -496,8 +497,7 @@ def constructor_lines(cls: type[Any]) -> list[str]:
 def member_lines(cls: type[Any], *, is_advanced: bool = False) -> list[str]:
     """Render the ordinary or the advanced public properties and methods of a class."""
     properties, methods = [], []
-    inherited = vars(cls.__mro__[1]) if cls is package.Learner else {}  # which only adds the loops
-    for name, member in {**vars(cls), **inherited}.items():
+    for name, member in vars(cls).items():
         if name.startswith(("_", "on_")) and name != "__call__":  # only frameworks call the on_* hooks
             continue
         if cls is package.TransformersTask and not member.__doc__:  # only the trainer calls it
@@ -508,7 +508,8 @@ def member_lines(cls: type[Any], *, is_advanced: bool = False) -> list[str]:
             continue
         if isinstance(member, property | cached_property):
             getter = member.fget if isinstance(member, property) else member.func
-            properties.append((code(name), code(getter.__annotations__["return"]), " ".join(docstring_lines(member))))
+            kind = annotationlib.get_annotations(getter, format=annotationlib.Format.STRING)["return"]
+            properties.append((code(name), code(kind), " ".join(docstring_lines(member))))
         elif inspect.isroutine(function := getattr(cls, name)):
             methods += [f"{'####' if is_advanced else '###'} `{cls.__name__}.{name}`", ""]
             methods += [*signature_lines(name, function), *docstring_lines(function)]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from isles.proto.errors import IslesError
     from isles.proto.run.record import Budget, SyncSettings
-    from isles.workers.integrations.loops.learner import Learner
+    from isles.workers.learner.learner import Learner
     from isles.workers.learner.privacy.budget import PrivacyBudget
     from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
     from isles.workers.trainer.tasks.base import BaseTask, Task
@@ -46,7 +46,7 @@ _MODULES: Final = {
     "BaseTask": "isles.workers.trainer.tasks.base",
     "Budget": "isles.proto.run.record",
     "IslesError": "isles.proto.errors",
-    "Learner": "isles.workers.integrations.loops.learner",
+    "Learner": "isles.workers.learner.learner",
     "LearningRateSchedule": "isles.workers.trainer.optim.lr_schedule",
     "PrivacyBudget": "isles.workers.learner.privacy.budget",
     "SyncSettings": "isles.proto.run.record",

@@ -100,7 +100,7 @@ def state_home(_shared_state_home):
 def _outlive_sigterm(leak_watch):  # noqa: F811 - the timers must end before the check for leaks
     """Cancel the deadline of a test that has sent SIGTERM to a learner in this process, which would end pytest."""
     yield
-    if module := sys.modules.get("isles.workers.learner.loop.deadline"):
+    if module := sys.modules.get("isles.workers.learner.stop.deadline"):
         module.DEADLINE.cancel()
 
 

@@ -188,7 +188,7 @@ def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
     if not isinstance(status, Status):
         raise SystemExit(f"the broker answered {type(status).__name__} to a question for its status")
     heads = {info.fragment: info for info in status.fragments}
-    executor = learner._running.executor
+    executor = learner.engine.parts.executor
     fragments = sorted({0, len(heads) // 2, len(heads) - 1})
     difference = 0.0
     for fragment in fragments:

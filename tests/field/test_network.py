@@ -68,7 +68,7 @@ LISTENERS = {
 """Files that may listen, with the reason. All other code only connects out, so it works behind NAT."""
 
 STARTERS = {
-    "workers/learner/loop/deadline.py": "none; it ends the children of a script that a signal stops",
+    "workers/learner/stop/deadline.py": "none; it ends the children of a script that a signal stops",
     "ops/chaos/compose.py": "docker commands",
     "ops/compose/next_run.py": "none; it catches the timeout of the export below",
     "ops/compose/replaced_run.py": "`isles export`, for the model of a run that NEXT_RUN replaces",

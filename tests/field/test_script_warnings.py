@@ -16,7 +16,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run.script_differences import DECAY, RATE, ROPE, TEMPLATE, WARMUP, differing
 from isles.workers.learner.comm.run_record import read_status
 from isles.workers.learner.comm.script_fingerprints import script_fingerprints
-from isles.workers.learner.loop.schedulers import DrivenScheduler
+from isles.workers.learner.rates.schedulers import DrivenScheduler
 from support.wait import WAIT_SECONDS, until
 
 
@@ -97,7 +97,7 @@ def test_a_private_site_is_warned_and_home_shows_an_alert_while_the_learners_dis
         return Learner(model, SGD(model.parameters(), rate), broker=address, learner=name, log=log, **options)
 
     def alerts():
-        status = read_status(second._options.route, WAIT_SECONDS, lambda: False)
+        status = read_status(second.engine.options.route, WAIT_SECONDS, lambda: False)
         return [one.text for one in status.warnings if one.name == "script.differs"]
 
     log = ListLogger()

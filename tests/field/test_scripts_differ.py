@@ -16,7 +16,7 @@ from isles import Budget, Learner
 from isles.integrations import LeasedSampler
 from isles.proto.errors import ManifestMismatchError
 from isles.proto.observability.logs import ListLogger
-from isles.workers.integrations.data_sample import sample_data
+from isles.workers.learner.data.data_sample import sample_data
 
 pytestmark = pytest.mark.long
 
@@ -188,7 +188,7 @@ def test_another_rope_is_refused(join):
 @pytest.mark.parametrize("is_run_private", [False, True])
 def test_private_rows_are_not_sampled(join, is_run_private, monkeypatch):
     join(net(), private_data=is_run_private, corpus_digest="a")
-    monkeypatch.setattr("isles.workers.integrations.leased_batches.sample_data", lambda _: pytest.fail("sampled"))
+    monkeypatch.setattr("isles.workers.learner.data.leased_batches.sample_data", lambda _: pytest.fail("sampled"))
     assert join(net(), ROWS, private_data=not is_run_private, corpus_digest="b") == []
 
 

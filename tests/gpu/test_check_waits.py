@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError
+from isles.workers.learner.averages.horizon import AverageHorizon
+from isles.workers.learner.averages.tensors import AverageTensors
 from isles.workers.learner.checks.audit import StateAudit
 from isles.workers.learner.checks.overflow_watch import OverflowWatch
-from isles.workers.learner.loop.average_tensors import AverageTensors
-from isles.workers.learner.loop.averages import AverageHorizon
 from isles.workers.learner.optimizers.copies import OptimizerParamCopies
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.inspection import describe

@@ -12,8 +12,8 @@ from isles import Learner
 from isles.proto.errors import ScriptError
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.integrations.loops.last_pass import unchanged
-from isles.workers.integrations.loops.passes import Passes
+from isles.workers.learner.loop.last_pass import unchanged
+from isles.workers.learner.loop.passes import Passes
 from isles.workers.learner.optimizers.copies import OptimizerParamCopies
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler

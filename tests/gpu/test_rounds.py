@@ -249,7 +249,7 @@ def test_16_bit_weights_resume_bit_for_bit(make_cluster):  # noqa: F811
 def test_a_learner_repairs_a_damaged_anchor_and_says_so(make_cluster):  # noqa: F811
     def damage(learner):
         if learner.num_steps == 6:
-            learner._running.executor.deltas.parts.own._states[0][0].anchor[5] += 1
+            learner.engine.parts.executor.deltas.parts.own._states[0][0].anchor[5] += 1
 
     cluster = make_cluster(is_deterministic=True)
     _, log = train(cluster, "cuda", num_steps=20, on_step=damage)
@@ -271,7 +271,7 @@ def test_steps_with_rounds_wait_only_for_the_step_before(make_cluster, emulator,
 
     with Learner(model, optimizer, learner="us-0", **run) as learner:
         steps(12)
-        versions, timeline = sum(learner.versions.values()), learner._running.executor.timeline
+        versions, timeline = sum(learner.versions.values()), learner.engine.parts.executor.timeline
         with emulator.counting() as counts, monkeypatch.context() as patch:
             patch.setattr(torch.cuda.Event, "query", lambda event: False)
             patch.setattr(torch.cuda.Event, "synchronize", lambda event: waits.append(event is timeline._last_step))

@@ -43,8 +43,8 @@ FORK_SERVER = {
 LANDLOCK = {("ops/processes/landlock.py", "ctypes")}
 """Python has no binding for it. The module calls only `syscall` and `prctl`, with fixed numbers, to give up rights."""
 SAVE_TURNS = {
-    ("workers/integrations/loops/save_turns.py", "torch.save"),
-    ("tests/unit/workers/integrations/loops/test_last_pass.py", "torch.save"),
+    ("workers/learner/loop/save_turns.py", "torch.save"),
+    ("tests/unit/workers/learner/loop/test_last_pass.py", "torch.save"),
 }
 """The only other exceptions: a script's own call waits for its turn. Nothing is loaded."""
 
@@ -74,13 +74,13 @@ NAMES_BY_VALUE = {
     "workers/trainer/models/published_configs.py": "the table of config entries that training changes",
     "workers/trainer/models/cpu_dequantisation.py": "six fixed native kernels of bitsandbytes",
     "workers/trainer/models/casting.py": "methods of the loaded model's layers",
-    "workers/integrations/stream_stages.py": "what datasets asks of a stage of its own pipeline",
+    "workers/learner/data/stream_stages.py": "what datasets asks of a stage of its own pipeline",
     "workers/integrations/lightning_callback.py": "two fixed attributes of the script's own loader",
-    "workers/integrations/loops/last_pass.py": "the buffers of the script's own model",
-    "workers/integrations/loops/script_loader.py": "the attribute in which the script's wrapper holds its loader",
-    "workers/integrations/loops/shared_loader.py": "what the script asks of its own loader",
-    "workers/learner/loop/average_tensors.py": "the tensors of the script's own average",
-    "workers/learner/loop/reshuffling.py": "two fixed attributes of the script's own loader",
+    "workers/learner/loop/last_pass.py": "the buffers of the script's own model",
+    "workers/learner/loop/script_loader.py": "the attribute in which the script's wrapper holds its loader",
+    "workers/learner/loop/shared_loader.py": "what the script asks of its own loader",
+    "workers/learner/averages/tensors.py": "the tensors of the script's own average",
+    "workers/learner/randomness/reshuffling.py": "two fixed attributes of the script's own loader",
     "ops/cli/main.py": "modules of the table of commands",
     "ops/settings.py": "modules and models of the table of sections",
     "ops/simulation/mutations.py": "functions that a test replaces",

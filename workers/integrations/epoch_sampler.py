@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 
-from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.script import Groups, ScriptData
 from isles.workers.learner import Learner
+from isles.workers.learner.data.leased_batches import LeasedBatches
 
 
 class EpochSampler:

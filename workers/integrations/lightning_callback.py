@@ -18,7 +18,6 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
-from isles.workers.integrations.loaders import batch_rule, count_text_tokens, indivisible
 from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import FrameworkSession, check_options
@@ -26,12 +25,13 @@ from isles.workers.integrations.site_size import describe_site
 from isles.workers.integrations.staged_training import check_stages
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.fingerprints import find_tokenizer
+from isles.workers.learner.data.loaders import batch_rule, count_text_tokens, indivisible
 from isles.workers.learner.loader_signals import prefer_fork, protect_loader_workers
-from isles.workers.learner.loop.reshuffling import reshuffle, warn_of_fixed_order
-from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
-from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
 from isles.workers.learner.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
+from isles.workers.learner.randomness.reshuffling import reshuffle, warn_of_fixed_order
+from isles.workers.learner.rates.schedulers import DrivenScheduler, follows_metric
 from isles.workers.learner.shared_patch import SharedPatch
+from isles.workers.learner.stop.signals import DeferredSignals, signal_exit
 
 STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
 """Matched exactly, because the DeepSpeed and XLA strategies are subclasses."""

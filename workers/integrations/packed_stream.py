@@ -15,9 +15,9 @@ import torch
 from torch import distributed
 from torch.utils.data import DataLoader
 
-from isles.workers.integrations.leased_stream import LeasedStream
-from isles.workers.integrations.loaders import TokenCounter
-from isles.workers.integrations.script_stream import ScriptStream
+from isles.workers.learner.data.leased_stream import LeasedStream
+from isles.workers.learner.data.loaders import TokenCounter
+from isles.workers.learner.data.script_stream import ScriptStream
 
 DEALT_DOCUMENTS: Final = 16
 """Documents that a rank gets at a time. Each deal costs an all-reduce, and a restart skips the rest of the last one."""

@@ -8,11 +8,11 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from isles.proto.errors import UsageError
-from isles.workers.integrations.batch_rules import BatchRule
-from isles.workers.integrations.leased_batches import LeasedBatches
-from isles.workers.integrations.loaders import check_prefetching
-from isles.workers.integrations.own_samplers import UnknownSamplerError, rule_for
 from isles.workers.learner import Learner
+from isles.workers.learner.data.batch_rules import BatchRule
+from isles.workers.learner.data.leased_batches import LeasedBatches
+from isles.workers.learner.data.loaders import check_prefetching
+from isles.workers.learner.data.own_samplers import UnknownSamplerError, rule_for
 from isles.workers.learner.loader_signals import shield_spawned_workers
 
 
@@ -68,7 +68,7 @@ class LeasedSampler(Sampler[list[int]]):
             raise UsageError(f"Invalid batch_size {batch_size}. It must be at least 1.")
         self._learner = learner
         self._batch_size = batch_size
-        self._leased = LeasedBatches(learner, len(dataset), rule)
+        self._leased = LeasedBatches(learner.engine, len(dataset), rule)
         self._is_starting = False
         self._num_steps = learner.num_steps
 
@@ -100,7 +100,7 @@ class LeasedSampler(Sampler[list[int]]):
                 "The loader does not read directly from this LeasedSampler. Create it with batch_sampler=sampler, and "
                 "do not pass it to accelerator.prepare: the sampler already divides the data among ranks."
             )
-        check_prefetching(learner, loader, self._batch_size)
+        check_prefetching(learner.engine, loader, self._batch_size)
         self._leased.compare_data(loader)
         shield_spawned_workers(loader)
         self._leased.rewind()
@@ -122,7 +122,7 @@ class LeasedSampler(Sampler[list[int]]):
             self._leased.await_data()
             if not learner.budget_reached:
                 return not learner.stop_requested
-            learner._await_peers()  # noqa: SLF001 - they may have reached the budget during the wait for data
+            learner.engine.session.await_peers()  # they may have reached the budget during the wait for data
             if learner.budget_reached:
                 return False
 

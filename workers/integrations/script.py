@@ -12,10 +12,10 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from isles.workers.integrations.batch_rules import BatchRule
-from isles.workers.integrations.loaders import dataset_size
-from isles.workers.integrations.script_stream import ScriptStream
-from isles.workers.learner.loop.schedulers import DrivenScheduler
+from isles.workers.learner.data.batch_rules import BatchRule
+from isles.workers.learner.data.loaders import dataset_size
+from isles.workers.learner.data.script_stream import ScriptStream
+from isles.workers.learner.rates.schedulers import DrivenScheduler
 
 
 @dataclass(frozen=True)

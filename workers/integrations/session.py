@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import torch
 from torch import distributed
 from torch.utils.data import DataLoader
 
-from isles.proto.errors import ConfigError, UsageError
+from isles.proto.errors import UsageError
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import Budget, RunRecord
 from isles.proto.run.script_differences import LENGTH
-from isles.workers.integrations.data_settings import check_same_data, data_settings, is_legacy
 from isles.workers.integrations.epoch_sampler import EpochSampler
-from isles.workers.integrations.leased_batches import LeasedBatches
-from isles.workers.integrations.leased_stream import LeasedStream
-from isles.workers.integrations.loaders import (
+from isles.workers.integrations.output_folders import claim_folders
+from isles.workers.integrations.script import Script, ScriptData
+from isles.workers.integrations.site_validation import CallbackValidation
+from isles.workers.learner.budget import BudgetDriver
+from isles.workers.learner.data.data_settings import check_same_data, data_settings, is_legacy
+from isles.workers.learner.data.leased_batches import LeasedBatches
+from isles.workers.learner.data.leased_stream import LeasedStream
+from isles.workers.learner.data.loaders import (
     TokenCounter,
     check_prefetching,
     count_text_tokens,
@@ -27,19 +32,17 @@ from isles.workers.integrations.loaders import (
     mean_tokens,
     with_batches,
 )
-from isles.workers.integrations.loops.learner import Learner
-from isles.workers.integrations.output_folders import FolderClaim
-from isles.workers.integrations.run_end import is_over, leave_run, wait_at_budget
-from isles.workers.integrations.script import Script, ScriptData
-from isles.workers.integrations.script_stream import ScriptStream
-from isles.workers.integrations.site_validation import CallbackValidation
+from isles.workers.learner.data.script_stream import ScriptStream
 from isles.workers.learner.environment import default_budget
+from isles.workers.learner.learner import Learner
 from isles.workers.learner.loader_signals import shield_spawned_workers
-from isles.workers.learner.loop.generators import ScriptGenerators
-from isles.workers.learner.loop.run_schedule import RunSchedule
-from isles.workers.learner.loop.schedulers import restore_rates
 from isles.workers.learner.optimizers.inner import as_optimizers
+from isles.workers.learner.randomness.generators import ScriptGenerators
+from isles.workers.learner.rates.driver import RateDriver
+from isles.workers.learner.rates.schedulers import restore_rates
+from isles.workers.learner.script_averages import prepare_averages
 from isles.workers.learner.seeding import script_seed
+from isles.workers.learner.session.options import Options
 
 # Keys of the run record's task settings.
 EXAMPLE_TOKENS: Final = "script_tokens_per_example"
@@ -49,43 +52,6 @@ START_FRACTION: Final = "script_start_fraction"
 def check_options(options: Mapping[str, Any]) -> None:
     """Raise TypeError for a keyword that `Learner` does not take, before the script loads its data."""
     inspect.signature(Learner).bind(None, None, **options)
-
-
-class _ScriptLearner(Learner):
-    """A learner whose budget may come from a script, and then covers only the steps that the script has left."""
-
-    _is_own_loop = False
-    script_examples = 0
-    """The examples of the whole script, or 0 if the budget was given."""
-
-    def declare(self, script: Script) -> None:
-        """State the tokenizer and the schedule before the join, so that they are compared with the run's."""
-        schedule = script.schedulers[0].fingerprints(script.num_steps) if script.schedulers else {}
-        if self.script_examples:
-            schedule[LENGTH] = f"{self.script_examples} examples"
-        self._options.tokenizer, self._options.schedule = script.tokenizer, {**schedule, **script.fingerprints}
-        self._options.is_resumed_by_script = script.first_step > 0
-        if isinstance(script.data, ScriptData):
-            self._options.epoch_steps = max(1, script.data.num_batches // script.data.accumulation)
-
-    def claim(self, folders: Sequence[str]) -> None:
-        """Reserve the first rank's output folders. Raises ConfigError if another worker has one. Collective."""
-        is_checked = self._local.is_started and self.record.has_strict_checks
-        claim = FolderClaim(self, folders if is_checked else (), is_named=bool(self._options.hello.id))
-        self._checks.add(claim)
-        if refusal := self.broadcast(claim.refusal):
-            raise ConfigError(refusal)
-
-    def _await_peers(self) -> None:
-        """Do nothing: the session calls `wait_at_budget` between its steps."""
-
-    def _wanted_budget(self, own: Budget, record: RunRecord, /) -> Budget:
-        settings, first = record.task_settings, (*record.past_budgets, record.budget)[0]
-        tokens, start = int(settings.get(EXAMPLE_TOKENS) or 0), float(settings.get(START_FRACTION) or 0)
-        if not (self.script_examples and tokens and first.tokens and start < 1):
-            return own
-        tokens_before_run = round(first.tokens * start / (1 - start))
-        return Budget(tokens=max(1, self.script_examples * tokens - tokens_before_run))
 
 
 class FrameworkSession:
@@ -121,11 +87,12 @@ class FrameworkSession:
         if script.world_size > 1:
             options.setdefault("process_group", distributed.group.WORLD)
         self._process_group = options.get("process_group")
-        learner = _ScriptLearner(script.model, script.optimizer, **options)
-        learner.script_examples = script.work_in(script.num_steps) if is_derived else 0
-        learner.declare(script)
-        self.learner: Learner = learner
-        learner.start()
+        self.learner = learner = Learner(script.model, script.optimizer, **options)
+        self._engine = engine = learner.engine
+        _declare(engine.options, script, script.work_in(script.num_steps) if is_derived else 0)
+        start_averages = prepare_averages(engine, has_run_steps=True)
+        engine.start()
+        self._budget = BudgetDriver(engine)
         self.is_over = False
         """Whether the learner has left the run, so that the framework must stop."""
         self.holds_final_weights = False
@@ -137,12 +104,13 @@ class FrameworkSession:
         self._sampler: EpochSampler | None = None
         self._stream: LeasedStream | None = None
         self._examples = 0
-        self._schedule: RunSchedule | None = None
+        self._schedule: RateDriver | None = None
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
         self._can_validate = PRIVATE_SITES in learner.record.features or learner.record.shares_validation
         try:
-            learner.claim(script.folders)
+            start_averages()
+            claim_folders(engine, script.folders)
             recorded = learner.record.task_settings
             self.tokens_per_example = 0 if script.data is None else int(recorded.get(EXAMPLE_TOKENS) or 0)
             """What every example counts for if the budget came from a script; 0 if the batches must be counted."""
@@ -153,7 +121,7 @@ class FrameworkSession:
             self.reseed()
             if script.data is not None:
                 self._divide(script.data)
-            self._schedule = RunSchedule(learner, optimizers, script.schedulers, self._step_at, script.on_rollback)
+            self._schedule = RateDriver(engine, optimizers, script.schedulers, self._step_at, script.on_rollback)
             self._follow_run(step_min=0)
         except BaseException:
             self.close()
@@ -199,26 +167,24 @@ class FrameworkSession:
             tokens = self._examples * (self.tokens_per_example or 1)
         self._examples = 0
         try:
-            (self._leased or self._stream or self.learner).step(tokens, metrics=metrics)
+            (self._leased or self._stream or self._engine).step(tokens, metrics=metrics)
             self._follow_run(step_min=1)  # a warm-up starts at rate 0, and progress may wait for the first round
             self._read_ahead()
         except BaseException:
             self.close()
             raise
 
-    def leave(self, *, is_stalled: bool = False) -> None:
-        """Submit the remaining work, leave the run, and load its final weights if it is ending. Idempotent.
-
-        Args:
-            is_stalled: Whether a wait for the end of the run has timed out already.
-        """
+    def leave(self) -> None:
+        """Submit the remaining work, leave the run, and load its final weights if it is ending. Idempotent."""
         if self.is_over:
             return
-        learner = self.learner
+        remedy = "Other workers, or another start of this script, can finish the run."
+        if self._engine.record.rollbacks:
+            remedy += " A rollback does not restore the trainer's own step count, so start without its checkpoint."
         try:
             self.validation.end()
-            self.holds_final_weights = leave_run(learner, is_stalled=is_stalled)
-            self.stop_signal = learner._shared_signal(self._read_signal())  # noqa: SLF001 - it may come in that wait
+            self.holds_final_weights = self._budget.leave(remedy)
+            self.stop_signal = self._engine.session.shared_signal(self._read_signal())  # it may come in that wait
         finally:
             self._stop_training()
             awaits_last_evaluation = self.holds_final_weights and self._can_validate
@@ -248,19 +214,19 @@ class FrameworkSession:
 
     def _divide(self, data: ScriptData | ScriptStream) -> None:
         learner = self.learner
-        check_same_data(data, learner.record)
+        check_same_data(data if isinstance(data, ScriptStream) else data.loader, learner.record)
         if data.num_ranks != learner.data_world_size:
             raise UsageError(
                 f"The framework divides batches among {data.num_ranks} ranks, but the worker has "
                 f"{learner.data_world_size} data-parallel ranks. Use DDP or FSDP2 with the framework's default sampler."
             )
         if isinstance(data, ScriptStream):
-            self._stream = LeasedStream(learner, data.divided.files(is_legacy=is_legacy(learner.record)))
+            self._stream = LeasedStream(self._engine, data.divided.files(is_legacy=is_legacy(learner.record)))
             self.loader = data.leased_loader(self._stream, learner.data_rank)
             self._read_ahead()
             return
-        check_prefetching(learner, data.loader, data.batch_size)
-        self._leased = LeasedBatches(learner, dataset_size(data.loader), data.rule)
+        check_prefetching(self._engine, data.loader, data.batch_size)
+        self._leased = LeasedBatches(self._engine, dataset_size(data.loader), data.rule)
         self._leased.compare_data(data.loader)
         self._sampler = EpochSampler(learner, self._leased, data, lambda: self.is_over)
         self.loader = with_batches(data.loader, self._sampler)
@@ -273,13 +239,9 @@ class FrameworkSession:
 
     def _follow_run(self, step_min: int) -> None:
         """Leave if the run is over, else set the learning rate of the next step."""
-        learner = self.learner
         if self._leased is not None:
             self._leased.await_data()
-        if not wait_at_budget(learner):
-            self.leave(is_stalled=True)
-            return
-        if is_over(learner):
+        if not self._budget.needs_step():
             self.leave()
         elif self._schedule is not None:
             self._schedule.follow(step_min)
@@ -288,10 +250,32 @@ class FrameworkSession:
         return self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))
 
 
+def _declare(options: Options, script: Script, num_examples: int) -> None:
+    """State what the join compares with the run. `num_examples` is the script's length, or 0 if a budget was given."""
+    schedule = script.schedulers[0].fingerprints(script.num_steps) if script.schedulers else {}
+    if num_examples:
+        schedule[LENGTH] = f"{num_examples} examples"
+        options.wanted_budget = partial(_wanted_budget, num_examples)
+    options.tokenizer, options.schedule = script.tokenizer, {**schedule, **script.fingerprints}
+    options.is_resumed_by_script = script.first_step > 0
+    if isinstance(script.data, ScriptData):
+        options.epoch_steps = max(1, script.data.num_batches // script.data.accumulation)
+
+
+def _wanted_budget(num_examples: int, own: Budget, record: RunRecord) -> Budget:
+    """Return the budget for a script's length. A run that began from its checkpoint covers only the rest."""
+    settings, first = record.task_settings, (*record.past_budgets, record.budget)[0]
+    tokens, start = int(settings.get(EXAMPLE_TOKENS) or 0), float(settings.get(START_FRACTION) or 0)
+    if not (tokens and first.tokens and start < 1):
+        return own
+    return Budget(tokens=max(1, num_examples * tokens - round(first.tokens * start / (1 - start))))
+
+
 def _with_new_run(script: Script, options: Mapping[str, Any], count_tokens: TokenCounter) -> dict[str, Any]:
     """Add the budget and task settings that apply if this learner starts the run."""
     data, done, total = script.data, script.work_in(script.first_step), script.work_in(script.num_steps)
-    settings = {**(options.get("task_settings") or {}), **({} if data is None else data_settings(data))}
+    rows = data.loader if isinstance(data, ScriptData) else data
+    settings = {**(options.get("task_settings") or {}), **({} if rows is None else data_settings(rows))}
     if done and total:
         settings[START_FRACTION] = min(1.0, done / total)
     budget = options["budget"] if "budget" in options else default_budget()

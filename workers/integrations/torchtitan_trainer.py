@@ -22,8 +22,8 @@ from isles.workers.integrations.packed_stream import PackedStream, RankDocuments
 from isles.workers.integrations.script import Script
 from isles.workers.integrations.session import FrameworkSession
 from isles.workers.learner import private_names
-from isles.workers.learner.loop.schedulers import DrivenScheduler
-from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
+from isles.workers.learner.rates.schedulers import DrivenScheduler
+from isles.workers.learner.stop.signals import DeferredSignals, signal_exit
 from isles.workers.learner.tensors.dtensors import local
 
 MAP_STYLE_SHARDS: Final = 256

@@ -14,20 +14,20 @@ from torch.utils.data import IterableDataset
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
 from isles.proto.errors import BrokerLostError, UsageError
-from isles.workers.integrations.batch_rules import BatchRule
-from isles.workers.integrations.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.integrations.loss_parameters import with_loss_parameters
 from isles.workers.integrations.output_folders import own_folder
-from isles.workers.integrations.own_samplers import is_from, is_plain
 from isles.workers.integrations.script import Groups, Script, ScriptData
-from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.session import FrameworkSession, check_options
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.learner import Learner, private_names
 from isles.workers.learner.comm.fingerprints import REFERENCE, SYNCED_REFERENCE, find_tokenizer
-from isles.workers.learner.loop.reshuffling import reshuffle, warn_of_fixed_order
-from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
-from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
+from isles.workers.learner.data.batch_rules import BatchRule
+from isles.workers.learner.data.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
+from isles.workers.learner.data.own_samplers import is_from, is_plain
+from isles.workers.learner.data.script_stream import ScriptStream
+from isles.workers.learner.randomness.reshuffling import reshuffle, warn_of_fixed_order
+from isles.workers.learner.rates.schedulers import DrivenScheduler, follows_metric
+from isles.workers.learner.stop.signals import DeferredSignals, signal_exit
 from isles.workers.learner.tensors.sketches import model_sketch
 
 UNREPORTED_SUFFIXES: Final = (

@@ -1,86 +1,73 @@
-"""Connect a PyTorch training loop to an isles run.
+"""`Learner`, which connects a PyTorch training loop to a run.
 
-Loop over `Learner.steps` or `Learner.epochs`, or call `Learner.step` after each optimizer step. Synchronisation runs in
-the background. A step costs its checks, one subtraction when a version has arrived, and one fragment copy to the host
-if no other thread can make it. During an outage, training continues for up to a fifth of the run, and the work is
-submitted later.
+    learner = Learner(model, optimizer)
+    for step in learner.steps(10_000):  # was range(10_000)
+        loss(model, next(batches)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
 
-`Learner` holds the public API and its documentation. It passes each call on to a session: `session.local` in a single
-process, or `session.ranks` if several ranks train the model. `isles.Learner` is a subclass that adds the two loops,
-in `isles.workers.integrations.loops.learner`, since they are built on the callbacks' leases.
+This file holds the public API and its documentation. `engine` joins the run and synchronises in the background, `loop`
+has `steps` and `epochs`, and `budget` ends them. `checks` refuses what would spoil the run.
 """
 
-from __future__ import annotations
-
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from copy import deepcopy
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, NoReturn, Self, SupportsFloat, SupportsInt
+from typing import Any, Literal, Self, SupportsFloat, SupportsInt
 
-import msgpack
-import torch
 from torch import nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from isles.proto.client.route import Route
-from isles.proto.errors import BrokerLostError, NonFiniteError, UsageError
+from isles.proto.config.settings import DEFAULT_RUN
+from isles.proto.errors import ScriptError, UsageError
 from isles.proto.messages import Hello, ShardGroup, Workload
 from isles.proto.observability.logs import Logger
-from isles.proto.run.features import AUTO_OUTER_STEP, STEP_SCALING
 from isles.proto.run.local_tensors import as_settings, parse_patterns
-from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.run.sites import InferredSize
-from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
-from isles.workers.learner.checks.check import Check
+from isles.workers.learner.averages.tensors import AverageTensors
 from isles.workers.learner.checks.local_training import missing_folder
 from isles.workers.learner.checks.owner import Checks
+from isles.workers.learner.comm.new_run import NewRun
+from isles.workers.learner.engine import Engine
 from isles.workers.learner.environment import (
     FROM_ENV,
     FromEnv,
+    default_budget,
     default_run,
+    default_seed,
+    default_sync,
     resolve_broker_timeout,
     resolve_connection,
     worker_settings,
 )
-from isles.workers.learner.identity import learner_seed, new_incarnation
-from isles.workers.learner.loader_signals import protect_loader_workers
-from isles.workers.learner.loop.average_tensors import AverageTensors
-from isles.workers.learner.loop.averages import LATE_START, AverageHorizon, UndeclaredAverage
-from isles.workers.learner.loop.generators import ScriptGenerators
-from isles.workers.learner.loop.loader_hooks import LoaderHooks
-from isles.workers.learner.loop.own_counts import OwnCounts
-from isles.workers.learner.loop.own_schedule import OwnSchedule
-from isles.workers.learner.loop.signals import DeferredSignals, close_gate, is_stop_due, stop_after_error, stop_loops
-from isles.workers.learner.loop.step_gate import StepGate
+from isles.workers.learner.identity import new_incarnation
+from isles.workers.learner.loop.epoch_loop import EpochLoop
+from isles.workers.learner.loop.script_loader import ScriptLoader
+from isles.workers.learner.loop.shared_loader import SharedLoader
+from isles.workers.learner.loop.step_loop import StepLoop
 from isles.workers.learner.optimizers.inner import as_optimizers
-from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
 from isles.workers.learner.privacy.budget import PrivacyBudget
 from isles.workers.learner.privacy.guard import PrivacyGuard
-from isles.workers.learner.seeding import DATA_SEEDS, script_seed
-from isles.workers.learner.session.components import Components
-from isles.workers.learner.session.interface import LearnerSession
-from isles.workers.learner.session.local import LocalSession
+from isles.workers.learner.rates.script_rates import ScriptRates
+from isles.workers.learner.script import ScriptDriver
 from isles.workers.learner.session.options import (
     Options,
     check_names,
     is_async,
     resolve_checkpoint_dir,
-    resolve_new_run,
     site_size,
 )
-from isles.workers.learner.session.ranks import RankSession
 from isles.workers.learner.session.saved_state import parse_state
-from isles.workers.learner.session.trial import TrialSession, is_trial
+from isles.workers.learner.stop.signals import DeferredSignals
 from isles.workers.learner.sync.counters import parse_shards
-from isles.workers.learner.telemetry import read_metrics
-from isles.workers.learner.tensors.local_tensors import find_local_tensors
 
 
 class Learner:
@@ -196,12 +183,6 @@ class Learner:
             is invalid, or nothing would save `local_tensors`.
     """
 
-    _is_own_loop = True
-    """False for the callbacks and the built-in trainer, which see to generators, schedulers and signals themselves."""
-    _horizon: AverageHorizon | None = None
-    _calls_step = True
-    """Whether the script calls `step`. False once it has begun `steps` or `epochs`."""
-
     def __init__(
         self,
         model: nn.Module,
@@ -252,20 +233,16 @@ class Learner:
         folder = resolve_checkpoint_dir(checkpoint_dir)
         if patterns and folder is None and checkpoint_dir is not None:
             raise missing_folder(patterns)
-        self._schedule = OwnSchedule(
-            as_optimizers(optimizer), scheduler, scheduler_steps if self._is_own_loop else "own"
-        )
-        self._signals = signals = DeferredSignals()
+        rates, signals = ScriptRates(as_optimizers(optimizer), scheduler, scheduler_steps), DeferredSignals()
         guard = None if privacy is None else PrivacyGuard(privacy, model, as_optimizers(optimizer), clock)
         if guard is not None:
             optimizer, private_data = guard.inner_optimizer, True
             num_examples, batch_size = num_examples or guard.num_examples, batch_size or guard.batch_size
-        self._checks = Checks(model, as_optimizers(optimizer), patterns)
-        self._options = Options(
+        options = Options(
             model=model,
             optimizers=as_optimizers(optimizer),
             local_tensors=patterns,
-            checks=self._checks,
+            checks=Checks(model, as_optimizers(optimizer), patterns),
             process_group=process_group,
             has_async_copies=is_async(device_copies),
             route=route,
@@ -281,8 +258,15 @@ class Learner:
                 is_size_inferred=isinstance(num_examples, InferredSize),
                 batch_size=site_size("batch_size", batch_size, private_data=private_data),
             ),
-            new_run=resolve_new_run(
-                run, sync, budget, seed, task, task_settings, corpus_digest, private_data=private_data
+            unsized_run=NewRun(
+                run=run or DEFAULT_RUN,
+                sync=(default_sync() if isinstance(sync, FromEnv) else sync) or SyncSettings(),
+                budget=Budget(tokens=1),
+                seed=default_seed() if isinstance(seed, FromEnv) else seed,
+                task=task,
+                task_settings=task_settings,
+                corpus_digest=corpus_digest,
+                private_data=private_data,
             ),
             num_shards=parse_shards(num_shards)[0],
             checkpoint_dir=folder,
@@ -300,24 +284,100 @@ class Learner:
             private_data=private_data,
             corpus_digest=corpus_digest,
         )
-        self._new_run = partial(
-            resolve_new_run,
-            run,
-            sync,
-            Budget(tokens=1),
-            seed,
-            task,
-            task_settings,
-            corpus_digest,
-            private_data=private_data,
-        )
-        """For a loop, which brings the budget."""
-        self._local = LocalSession(self._options)
-        self._session: LearnerSession = self._local
-        """Replaced by a `RankSession` around `_local` if the model turns out to have other ranks."""
-        self._scaler = StepScaler(self._options.optimizers)
-        self._gate = StepGate(model, self._options.optimizers)
-        protect_loader_workers(self)
+        if (budget := default_budget() if isinstance(budget, FromEnv) else budget) is not None:
+            options.new_run = replace(options.unsized_run, budget=budget)
+        self.engine = Engine(options, signals)
+        """For the callbacks and the built-in trainer, which drive it themselves. Not a part of the public API."""
+        self._script = ScriptDriver(self.engine, rates)
+        self._loop: StepLoop | EpochLoop | None = None
+        self._shared: ScriptLoader | None = None
+
+    # ------------------------------------------------------------------------------------------------------------ loops
+
+    def steps(self, start: int, stop: int | None = None, /) -> Iterable[int]:
+        """Join the run, and return this worker's share of `range(start, stop)`. The range sets the run's budget.
+
+        Each number goes to one worker, in consecutive blocks near the run's progress, so a rate or a save that follows
+        it works as on one machine. A fault may repeat or skip some. The worker synchronises after each pass in which
+        the optimizer has stepped.
+
+        The last number goes to every worker. The model then holds the run's final weights, which that pass does not
+        change. `break` submits this worker's work and ends only this worker. After an exception, it submits nothing.
+
+        Args:
+            start: The number of steps or, with `stop`, the first one.
+            stop: The number after the last.
+
+        Returns:
+            An iterable with the length of the range. It can be iterated once, and raises what `step` raises.
+
+        Raises:
+            ScriptError: If the range contradicts a budget that was given, or the length of the run.
+            UsageError: If the worker was started, or has `privacy`. Also raises what `start` raises.
+        """
+        numbers = range(start) if stop is None else range(start, stop)
+        self._loop = StepLoop(self._script, numbers, self._shared)
+        return self._loop
+
+    def epochs(self, start: int, stop: int | None = None, /) -> Iterable[int]:
+        """Join the run, and return the epochs of `range(start, stop)` in which this worker has batches.
+
+        Call `share` first, and iterate over its loader once in each epoch. The workers divide each epoch's rows, and
+        none waits for another until the last epoch. A worker that starts late skips the finished epochs.
+
+        The code after the last epoch's batches sees the run's final weights, on every worker. One that has no rows in
+        that epoch gets a single batch, which changes nothing. `break` and exceptions act as in `steps`.
+
+        Args:
+            start: The number of epochs or, with `stop`, the first one.
+            stop: The number after the last.
+
+        Returns:
+            An iterable with the length of the range. It can be iterated once, and raises what `step` raises.
+
+        Raises:
+            UsageError: If no loader is shared, or it is a stream. Also raises what `steps` raises.
+        """
+        numbers = range(start) if stop is None else range(start, stop)
+        self._loop = EpochLoop(self._script, numbers, self._shared)
+        return self._loop
+
+    def share(self, loader: Any) -> Any:
+        """Return a training loader whose rows are divided among the workers. Call it before `steps` or `epochs`.
+
+        It keeps the loader's length, attributes, `collate_fn`, worker processes and `drop_last`, and shuffles by the
+        run's seed. With private data, or with a sampler that cannot be divided, such as a weighted one, each worker
+        draws its own batches. Under `no_grad`, and outside the loop, it yields all of the loader's own batches.
+
+        Args:
+            loader: A `DataLoader`, or a wrapper around one, such as those of Accelerate and timm. With `steps`, its
+                data set may be an `IterableDataset` of the datasets library.
+
+        Raises:
+            UsageError: If the worker was started or shares a loader already, or `loader` is of another kind.
+        """
+        self.engine.check_not_started("Call share before steps or epochs.")
+        if self._shared is not None:
+            raise UsageError("A Learner shares one loader. Leave the others as they are, or use a ConcatDataset.")
+        self._shared = ScriptLoader(loader)
+        return SharedLoader(self._shared, lambda: self._loop)
+
+    def report(self, **metrics: SupportsFloat | None) -> None:
+        """Show metrics of the present step of `steps` or `epochs`, as in `learner.report(loss=loss)`.
+
+        Args:
+            **metrics: `loss` and others, such as `tokens`, as for `step`. Pass tensors as they are, without `.item()`.
+        """
+        self._running_loop("report").metrics.update(metrics)
+
+    @property
+    def step_number(self) -> int:
+        """The run's count of steps, to replace a counter such as `global_step`. It grows by 1 at `optimizer.step()`.
+
+        In `steps`, it begins each pass at that pass's number. In `epochs`, it counts optimizer steps as one machine
+        would, and each number reaches about one worker.
+        """
+        return self._running_loop("step_number").step_number
 
     # ---------------------------------------------------------------------------------------------- joining and leaving
 
@@ -329,7 +389,7 @@ class Learner:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            if kind is None and not self._session.has_left:
+            if kind is None and not self.engine.session.has_left:
                 self.drain()
         finally:
             self.close()
@@ -349,24 +409,7 @@ class Learner:
             UsageError: If the worker was already started, or its checkpoint subfolder is locked or not writable,
                 another rank of the model starts no `Learner`, or the optimizer has a scheduler that was not passed.
         """
-        self._check_not_started("Create a new Learner to join again.")
-        try:
-            self._options.schedule = self._schedule.prepare(self) or self._options.schedule
-            averages = self._check_averages()
-            self._choose_session()
-            has_ranks = self._session is not self._local
-            if is_trial():
-                self._session = TrialSession(self._options, self._session)
-            self._session.start(self._wanted_budget)
-            self._start_hooks()
-            self._gate.open(self._session.label, self._leave_and_close, has_ranks=has_ranks)
-            if self._is_own_loop:
-                self._start_own_loop()
-            if averages is not None and (self._options.averages or self.record.has_strict_checks):
-                self._checks.add(averages)
-        except BaseException:
-            self.close()
-            raise
+        self._script.start(has_passes=False)
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
         """Submit all work, write a checkpoint, wait for the merge, and leave the run. No step may follow.
@@ -381,12 +424,8 @@ class Learner:
             Whether all work was settled in time: merged, or discarded with a warning. Other work stays in the
             checkpoint.
         """
-        self._check_not_validating()
-        self._check_length()
-        self._stop_hooks()
-        is_settled = self._session.drain(timeout_seconds)
-        self._exit_if_signalled()
-        return is_settled
+        self._script.end_steps()
+        return self.engine.drain(timeout_seconds)
 
     def load_final_weights(self, timeout_seconds: float | None = None) -> bool:
         """Drain, wait for the other workers' last work, and load the run's final weights. Call it instead of `drain`.
@@ -403,28 +442,12 @@ class Learner:
             Whether the model holds the final weights. If not, it holds the newest global weights received, or its own
             if some of its work is still unmerged.
         """
-        self._check_not_validating()
-        session = self._session
-        if session.holds_final is None and not (session.has_left and session.stop_requested):  # after a caught Ctrl-C
-            if session.has_left:
-                raise UsageError(
-                    f"Worker {session.label} has already left the run. Call load_final_weights inside the `with` "
-                    "block, instead of drain."
-                )
-            self._check_length()
-            self._stop_hooks()
-            session.drain(timeout_seconds, is_final_wanted=True)
-            if self._horizon is not None:
-                self._horizon.finish()
-            self._exit_if_signalled()
-        return bool(session.holds_final)
+        self._script.end_steps()
+        return self.engine.load_final_weights(timeout_seconds)
 
     def close(self) -> None:
         """Stop the background threads without submitting work. Idempotent; call `drain` first to keep the work."""
-        if self._signals.is_deferring and self._signals.received:
-            stop_after_error(self._signals.received, self._close)
-        self._signals.restore()
-        self._close()
+        self.engine.close()
 
     # --------------------------------------------------------------------------------------------------------- training
 
@@ -470,32 +493,12 @@ class Learner:
                 the `loss` of skipped steps keep doing so for 100 steps or more, or a `GradScaler` keeps skipping them.
                 Except for `local_tensors`, the worker has then left.
         """
-        self._check_not_validating()
-        if (privacy := self._options.privacy) is not None:
-            tokens, cursor, metrics = privacy.take_tokens(), None, metrics if "metrics" in privacy.share else None
-            # How often a loop calls this between noisy steps may depend on the size of the batch.
-            if not tokens and not self._session.has_left:
-                self._session.poll()
-                self._exit_if_signalled()
-                return
-        with self._gate:
-            self._local.note_scaling(self._scaler)
-            reading = self._local.metrics.add(metrics, self._options.clock.now())
-            self._session.step(lambda: self._local.report_step(tokens, cursor, reading))
-            self._gate.end_step()
-            self._await_peers()
-        self._follow_run()
-        if self._session.view.stays_not_finite:
-            self.drain()
-            self.close()
-            raise NonFiniteError(
-                f"Worker {self._session.label} keeps computing a loss or gradient that is not finite. These steps "
-                "were not sent. If other workers train well, check this device. Otherwise lower the learning rate "
-                "(for the built-in trainer, with "
-                + advised("change", "--learning-rate")
-                + "), or check the data and the model. In fp16, the model may overflow: use bf16 or fp32 "
-                "(`--precision`)."
+        if self._loop is not None:
+            raise ScriptError(
+                "learner.steps and learner.epochs count the steps themselves. Remove the call of learner.step, and "
+                "pass metrics to learner.report."
             )
+        self.engine.step(tokens, cursor, metrics=metrics)
 
     def flush(self, timeout_seconds: float = 0.0) -> bool:
         """Submit all unmerged work and apply new versions, without leaving the run. Call it repeatedly while idle.
@@ -508,14 +511,9 @@ class Learner:
         Returns:
             Whether none of this worker's work is left unmerged.
         """
-        self._check_not_validating()
-        with self._gate:
-            is_merged = self._session.flush(timeout_seconds)
-        self._follow_run()
-        return is_merged
+        return self.engine.flush(timeout_seconds)
 
-    @contextmanager
-    def validation(self) -> Iterator[dict[str, SupportsFloat | None]]:
+    def validation(self) -> AbstractContextManager[dict[str, SupportsFloat | None]]:
         """Hold the global parameters in the model for a `with` block, and report the metrics measured in it.
 
         Use it between steps, and after `load_final_weights` for the run's result. The worker's own values wait in host
@@ -537,19 +535,7 @@ class Learner:
             UsageError: If the worker is not in a run and has not loaded the final weights, or if the block steps,
                 flushes or drains.
         """
-        self._check_not_validating()
-        metrics: dict[str, SupportsFloat | None] = {}
-        try:
-            with self._gate:
-                self._gate.is_validating = True
-                self._session.begin_validation()
-            yield metrics
-            reading = read_metrics(metrics)
-        finally:
-            with self._gate:
-                self._session.end_validation()
-                self._gate.is_validating = False
-        self._session.report_validation(reading)
+        return self.engine.validation()
 
     def request_shards(
         self,
@@ -572,21 +558,21 @@ class Learner:
         Raises:
             UsageError: If a number is out of range.
         """
-        self._session.request_shards(*parse_shards(num_wanted, returned, total, groups), groups)
+        self.engine.request_shards(num_wanted, returned, total=total, groups=groups)
 
     def wait_for_snapshot(self) -> None:
         """Note the parameters' own values, before the script swaps in others, such as averaged weights to evaluate.
 
         The worker can then tell their return by `load_state_dict` from a load that would undo the run. It never waits.
         """
-        self._checks.before_swap()
+        self.engine.options.checks.before_swap()
 
     def poll(self) -> None:
         """Refresh the properties on all ranks, without a step and without touching the parameters.
 
         Raises the error that has ended the connection, if any.
         """
-        self._session.poll()
+        self.engine.poll()
 
     def broadcast(self, value: Any) -> Any:
         """Return the leader's `value` on all ranks, for decisions that they must share. Also works before `start`.
@@ -594,17 +580,16 @@ class Learner:
         Args:
             value: Anything that msgpack can hold. Tuples come back as lists.
         """
-        self._choose_session()
-        return msgpack.unpackb(self._session.broadcast(lambda: msgpack.packb(value)), strict_map_key=False)
+        return self.engine.broadcast(value)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the step and token counts and the data cursor, as JSON data, for your own checkpoint.
 
         It holds no tensors. Work that is unmerged at a crash is lost; `checkpoint_dir` keeps that too.
         """
-        if not self._session.is_started and self._local.loaded is not None:
-            return self._local.loaded.model_dump(mode="json")
-        return deepcopy(self._session.view.state)
+        if not self.engine.session.is_started and self.engine.local.loaded is not None:
+            return self.engine.local.loaded.model_dump(mode="json")
+        return deepcopy(self.engine.view.state)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from your own checkpoint. Call it before `start`, as you load the model and the optimizer.
@@ -618,20 +603,20 @@ class Learner:
         Raises:
             UsageError: If the worker was started, or `state` is invalid.
         """
-        self._check_not_started("Call load_state_dict before start.")
-        self._local.loaded = parse_state(state)
+        self.engine.check_not_started("Call load_state_dict before start.")
+        self.engine.local.loaded = parse_state(state)
 
     # ------------------------------------------------------------------------------------------------------- properties
 
     @property
     def name(self) -> str:
         """The worker ID. An automatically chosen one is available only after `start`."""
-        return self._options.hello.id or self._session.view.name
+        return self.engine.options.hello.id or self.engine.view.name
 
     @property
     def record(self) -> RunRecord:
         """The run record: the settings, present budget and model manifest that all processes share."""
-        return self._session.record
+        return self.engine.record
 
     @property
     def progress(self) -> float:
@@ -639,16 +624,15 @@ class Learner:
 
         It decreases only when the budget is raised or the run is rolled back. Equal to `merged_progress` in
         deterministic runs and with a budget in rounds. Once the budget is lowered, it is only the position in the
-        learning-rate schedule: it does not jump, and rises faster to reach 1 at the new budget.
+        learning-rate schedule: it does not jump, and rises faster to reach 1 at the new budget. In `steps` and
+        `epochs`, it follows the number of the present step.
         """
-        self._schedule.is_progress_read = self._schedule.is_end_read = True
-        return self._session.view.progress
+        return self._script.progress.read("progress") if self._loop is None else self._loop.progress
 
     @property
     def merged_progress(self) -> float:
         """The fraction of the budget that is in the versions held, in [0, 1]."""
-        self._schedule.is_progress_read = self._schedule.is_end_read = True
-        return self._session.view.merged_progress
+        return self._script.progress.read("merged_progress")
 
     @property
     def budget_reached(self) -> bool:
@@ -656,10 +640,9 @@ class Learner:
 
         It becomes false again if some of that work is lost, or the budget is raised. A deterministic run counts no
         unmerged work of others. It is also true once this site has spent its `privacy` budget, and after an early stop.
-        The first read after a `step` may leave out work that the others have reported since.
+        After a `step`, it may leave out work that the others have reported since, until that is merged.
         """
-        self._schedule.is_end_read = True
-        return self._session.ends_loop()
+        return self.engine.session.ends_loop()
 
     @property
     def is_finished(self) -> bool:
@@ -667,8 +650,7 @@ class Learner:
 
         Early stopping ends it, and so does every site having spent its privacy budget.
         """
-        self._schedule.is_end_read, view = True, self._session.view
-        return view.merged_progress >= 1.0 or view.is_cut_short
+        return self.engine.view.is_finished
 
     @property
     def is_validation_due(self) -> bool:
@@ -679,10 +661,7 @@ class Learner:
         It is false while another worker validates for the run or, with private data, for this site. With a
         `ReduceLROnPlateau` on the optimizer, all workers validate.
         """
-        if self._is_own_loop and self._local.is_started:
-            self._running.validation.is_for_all = self._schedule.has_plateau
-        self._options.asks_for_validation = not self._options.private_data
-        return self._session.view.is_validation_due
+        return self.engine.view.is_validation_due
 
     @property
     def best_loss(self) -> float:
@@ -690,26 +669,26 @@ class Learner:
 
         Compare a new loss with it inside `validation`, so that a worse model does not replace a saved one.
         """
-        return self._session.view.best_loss
+        return self.engine.view.best_loss
 
     @property
     def stop_requested(self) -> bool:
         """Whether `should_stop` has been true, on any rank at a collective call. It stays true."""
-        return self._session.stop_requested
+        return self.engine.stop_requested
 
     @property
     def num_steps(self) -> int:
         """This worker's inner steps, including those restored from a checkpoint."""
-        return self._session.view.num_steps
+        return self.engine.view.num_steps
 
     @property
     def tokens(self) -> int:
         """The tokens that this worker has trained on, including those restored from a checkpoint."""
-        return self._session.view.tokens if self._session.is_started else self._local.tokens
+        return self.engine.view.tokens if self.engine.session.is_started else self.engine.local.tokens
 
     @tokens.setter
     def tokens(self, tokens: int) -> None:
-        self._session.set_tokens(tokens)
+        self.engine.session.set_tokens(tokens)
 
     @property
     def seconds_blocked(self) -> float:
@@ -717,43 +696,42 @@ class Learner:
 
         Excludes pacing and `seconds_waited`.
         """
-        return self._session.view.seconds_blocked if self._session.is_started else 0.0
+        return self.engine.view.seconds_blocked if self.engine.session.is_started else 0.0
 
     @property
     def seconds_waited(self) -> float:
         """Seconds for which `step` has waited in outages, or so that the run gets `sync.min_rounds`."""
-        return self._session.view.seconds_waited if self._session.is_started else 0.0
+        return self.engine.view.seconds_waited if self.engine.session.is_started else 0.0
 
     @property
     def is_connected(self) -> bool:
         """Whether the broker answers; false once a heartbeat has gone unanswered for five seconds."""
-        return self._session.view.is_connected
+        return self.engine.view.is_connected
 
     @property
     def versions(self) -> dict[int, int]:
         """Fragment -> version held."""
-        return dict(self._session.view.versions)
+        return dict(self.engine.view.versions)
 
     @property
     def shards(self) -> dict[int, int]:
         """Leased data shard -> items consumed from it so far by all workers."""
-        return dict(self._session.view.shards)
+        return dict(self.engine.view.shards)
 
     @property
     def is_awaiting_shards(self) -> bool:
         """Whether the last `request_shards` is still unanswered. Raises what `step` would if no answer can come."""
-        self._session.raise_failure()
-        return self._session.view.is_awaiting_shards
+        return self.engine.is_awaiting_shards
 
     @property
     def data_rank(self) -> int:
         """This rank's place among the worker's ranks that read different batches; 0 for a single process."""
-        return self._session.data_place[0]
+        return self.engine.data_rank
 
     @property
     def data_world_size(self) -> int:
         """The number of different batches in one step of this worker; 1 for a single process."""
-        return self._session.data_place[1]
+        return self.engine.data_world_size
 
     @property
     def data_seed(self) -> int:
@@ -762,7 +740,7 @@ class Learner:
         It is available after `start`, and constant from then on. It is random, except that in a deterministic run it
         follows from the run's seed. For a sampler that needs one seed on all ranks, pass it through `broadcast`.
         """
-        return (self._session.view.data_seed + self.data_rank) % DATA_SEEDS
+        return self.engine.data_seed
 
     # --------------------------------------------------------------------------------------------------------- advanced
 
@@ -774,8 +752,7 @@ class Learner:
             The built-in trainer uses it to tell a slow worker from a hung one. `Workload` is a part of the wire
             protocol, in `isles.proto.messages`.
         """
-        fields = self._session.view.workload
-        return None if fields is None else Workload(**fields)
+        return self.engine.view.workload
 
     def ignore_peers(self) -> None:
         """Stop counting the other workers' unmerged work, for example because one hangs and never submits it.
@@ -783,7 +760,7 @@ class Learner:
         Advanced:
             The built-in trainer calls it after five minutes without progress, and then does the remaining work itself.
         """
-        self._local.ignore_peers()
+        self.engine.ignore_peers()
 
     def count_repeats(self, num_examples: int, tokens: int) -> None:
         """Report that the last step trained on examples out of turn, to fill a budget of whole epochs.
@@ -795,184 +772,9 @@ class Learner:
         Advanced:
             The built-in trainer and `LeasedSampler` call it, so that the summary can count the missed examples.
         """
-        if self._local.is_started and not self._running.executor.non_finite.is_failing:
-            own_progress = self._running.own_progress
-            own_progress.examples_repeated += num_examples
-            own_progress.tokens_repeated += tokens
+        self.engine.count_repeats(num_examples, tokens)
 
-    # -------------------------------------------------------------------------------------------------------- internals
-
-    @property
-    def _work_done(self) -> float:
-        return self._session.view.work_done
-
-    def _check_length(self) -> None:
-        session = self._session
-        is_own_end = session.is_started and not (session.has_left or session.stop_requested)
-        if is_own_end and self._calls_step and self.record.has_strict_checks:
-            self._schedule.check_length()
-
-    def _await_peers(self) -> None:
-        """See `LearnerSession.await_peers`. Call it on all ranks."""
-        self._session.await_peers()
-
-    def _wanted_budget(self, own: Budget, _record: RunRecord, /) -> Budget:
-        """Return the budget that the run would need for this learner's purpose. The callbacks override it."""
-        return own
-
-    def _shared_signal(self, number: int) -> int:
-        """See `LearnerSession.shared_signal`. Call it on all ranks."""
-        return self._session.shared_signal(number)
-
-    @property
-    def _has_shared_data(self) -> bool:
-        return not self._options.has_private_data(self.record)
-
-    def _offer_sample(self, sample: dict[str, str]) -> None:
-        """Have the next shard request carry this sample of the data, and fetch `_first_sample`."""
-        if self._local.is_started:
-            self._running.comm_thread.data_sample = sample
-
-    @property
-    def _first_sample(self) -> dict[str, str] | None:
-        """The run's sample of the data. Only the leader has it, once the broker has answered."""
-        return self._running.comm_thread.first_sample if self._local.is_started else None
-
-    def _warn(self, event: str, text: str) -> None:
-        self._local.warn(event, text)
-
-    @property
-    def _running(self) -> Components:
-        """The components of a single process or a leader, for tests and benchmarks to inspect."""
-        return self._local.parts
-
-    def _choose_session(self) -> None:
-        """Connect to the model's other ranks, if it has any. The model may be wrapped for them until `start`."""
-        if self._session is self._local and not self._local.is_started and (topology := self._local.find_topology()):
-            if self._options.privacy is not None:
-                raise UsageError("A worker with a privacy budget cannot have several ranks. Use one process.")
-            self._session = RankSession(self._options, self._local, topology)
-
-    def _start_hooks(self) -> None:
-        """Start the checks and, if the run has these features, the decay's watch and step scaling. On all ranks."""
-        record = self._session.record
-        self._checks.start(self._session.tensors, record, is_private=not self._has_shared_data)
-        if AUTO_OUTER_STEP in record.features:
-            self._local.decay.start(Manifest.from_text(record.manifest), self._session.tensors.parameters)
-        if STEP_SCALING in record.features:
-            unscaled = find_local_tensors(self._options.model, self._options.local_tensors)
-            limit = rate_limit(Manifest.from_text(record.manifest))
-            self._scaler.start(limit, unscaled)
-            self._scaler.follow(*self._session.view.scaling)
-
-    def _start_own_loop(self) -> None:
-        if self._options.privacy is None:  # whose guard keeps the generators secret
-            self._reseed()
-        self._checks.add(self._schedule)
-        self._progress_at_start = self._session.view.merged_progress
-        if self._calls_step and self.record.has_strict_checks:
-            options = self._options
-            self._checks.add(
-                OwnCounts(lambda: self._session.view, self._schedule, options.optimizers[0], options.clock)
-            )
-        self._signals.install()
-
-    def _check_averages(self) -> Check | None:
-        """Return the check of the script's weight average. Call it before the join replaces the weights."""
-        options = self._options
-        if isinstance(options.averages, AverageTensors):
-            self._horizon = AverageHorizon(options.averages, lambda: self._session.view)
-            return self._horizon
-        return (
-            UndeclaredAverage(options.model, options.optimizers, self._spoils_averages) if self._is_own_loop else None
-        )
-
-    def _spoils_averages(self) -> bool:
-        """Return whether this process has missed many of the run's steps, or will, in a loop that promises them all."""
-        if not self._calls_step and self.workload is not None and self.workload.num_peers:
-            return True
-        return self._progress_at_start >= LATE_START
-
-    def _reseed(self) -> None:
-        """Give this learner its own numbers. The rounds make them new after a restart without a checkpoint."""
-        record, is_private, state = self.record, not self._has_shared_data, torch.get_rng_state()
-        rounds = 0 if record.sync.is_deterministic else sum(self.versions.values())
-        start = f"{self.name} {self._session.view.data_seed if is_private else rounds}"
-        derive = partial(script_seed, record, start, self.num_steps, is_private=is_private)
-        seed = ScriptGenerators(self._options.model, self.broadcast).reseed(derive, self.data_rank)
-        lasting_seed = learner_seed(record.seed, self.name, 0)
-        seeds = seed % DATA_SEEDS, lasting_seed % DATA_SEEDS
-        self._checks.add(LoaderHooks(self._options.model, state, *seeds, self.data_world_size))
-
-    def _follow_run(self) -> None:
-        """Set the rates of the next step, or leave because of a signal or a lost broker."""
-        self._scaler.follow(*self._session.view.scaling)
-        self._schedule.follow()
-        if self._session.has_lost_broker():
-            self._abandon_run()
-        self._exit_if_signalled()
-
-    def _exit_if_signalled(self) -> None:
-        """Leave and raise SystemExit if any rank has deferred a signal, before the script saves an unfinished model."""
-        signals, session = self._signals, self._session
-        if signals.is_deferring:
-            is_due = signals.received and (session.has_left or is_stop_due(self._gate))
-            number = session.shared_signal(signals.received if is_due else 0)
-            if not number and session.has_left:
-                signals.restore()
-                number = signals.received
-            if number:
-                stop_loops(number, self._gate, self._close)
-        if session.has_left:
-            close_gate(self._gate)
-
-    def _leave_and_close(self, timeout_seconds: float | None) -> None:
-        """Submit, save and close, for a signal. The caller may be another learner's step, or the deadline's thread."""
-        try:
-            self._stop_hooks()
-            self._session.end_validation()
-            self._session.drain(timeout_seconds)
-        finally:
-            self._close()
-
-    def _close(self) -> None:
-        self._stop_hooks()
-        try:
-            self._session.close()
-        finally:
-            close_gate(self._gate)
-        if not self._session.is_started:  # another `start` connects the ranks again
-            self._session = self._local
-
-    def _stop_hooks(self) -> None:
-        self._gate.begin_leaving()
-        self._checks.close()
-        self._local.decay.close()
-        self._scaler.close()
-
-    def _check_not_started(self, remedy: str) -> None:
-        if self._session.is_started:
-            raise UsageError(f"Worker {self._session.label} was already started. {remedy}")
-
-    def _check_not_validating(self) -> None:
-        if self._gate.is_validating:
-            raise UsageError(
-                f"The model of worker {self._session.label} holds the global parameters for a validation. Leave the "
-                "`with learner.validation()` block first."
-            )
-
-    def _abandon_run(self) -> NoReturn:
-        """Write a checkpoint, leave without waiting for the broker, and raise BrokerLostError."""
-        options = self._options
-        self.drain(timeout_seconds=0.0)
-        self.close()
-        kept = (
-            "its checkpoint keeps its work" if options.checkpoint_dir else "without a checkpoint, unmerged work is lost"
-        )
-        text = (
-            f"Worker {self._session.label} stopped because the broker at {options.route.address} has not answered "
-            f"for broker_timeout_seconds = {options.broker_timeout_seconds:g}; {kept}. Start it again once the broker "
-            "is reachable."
-        )
-        self._local.log_broker_timeout(text)  # an uncaught SystemExit prints nothing
-        raise BrokerLostError(text)
+    def _running_loop(self, member: str) -> StepLoop | EpochLoop:
+        if self._loop is None:
+            raise UsageError(f"learner.{member} belongs to a loop over learner.steps or learner.epochs. Start one.")
+        return self._loop

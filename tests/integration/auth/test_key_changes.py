@@ -149,7 +149,7 @@ class Training:
         self.optimizer.step()
         self.optimizer.zero_grad()
         self.learner.step(tokens=10)
-        self.learner._running.comm_thread.mailbox.wait(0.01)
+        self.learner.engine.parts.comm_thread.mailbox.wait(0.01)
 
     def until(self, is_done: Callable[[], bool]) -> None:
         until(is_done, "the training", between=self.step)
@@ -162,7 +162,7 @@ class Training:
     @property
     def public(self) -> str:
         """The public key that the learner's sockets use."""
-        transport: Any = self.learner._running.comm_thread._connection._transport
+        transport: Any = self.learner.engine.parts.comm_thread._connection._transport
         return str(transport._key.public)
 
 

@@ -6,9 +6,9 @@ import pytest
 from integration.distributed.forms import Job
 from integration.distributed.test_ranks import run
 
-from isles.workers.integrations.leased_stream import LeasedStream, StreamFiles
 from isles.workers.integrations.packed_stream import DEALT_DOCUMENTS, RankDocuments
-from isles.workers.integrations.stream_shards import StreamSource
+from isles.workers.learner.data.leased_stream import LeasedStream, StreamFiles
+from isles.workers.learner.data.stream_shards import StreamSource
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

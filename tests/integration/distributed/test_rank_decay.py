@@ -25,7 +25,7 @@ def unmerged_decay(folder, form):
         learner.start()
         job.train(3)
         found, manifest = {}, Manifest.from_text(learner.record.manifest)
-        for state in learner._running.machine.fragments if dist.get_rank() == 0 else ():
+        for state in learner.engine.parts.machine.fragments if dist.get_rank() == 0 else ():
             found |= zip([one.name for one in manifest.slices(state.fragment)], state.decay, strict=True)
         learner.close()
         return found
@@ -42,7 +42,7 @@ def thinned_weights(folder):
         learner = job.join(learner="node", budget=Budget(tokens=10**6), connect=cluster.transport.connect)
         learner.start()
         if dist.get_rank() == 0:
-            learner._running.comm_thread.decay_lengthening = 4.0  # as if it had received a version
+            learner.engine.parts.comm_thread.decay_lengthening = 4.0  # as if it had received a version
         job.train(9)
         learner.close()
         return job.values()

@@ -78,7 +78,7 @@ def outlive_peer(folder):
         with cluster.make("peer", model=Job("plain").net, **arguments) as peer:
             peer.learner.step(tokens=10 * BATCH)
             until(lambda: any(one.is_draining for one in cluster.status().learners), "the wait")
-            peer.learner._running.comm_thread.stop(leave_seconds=WAIT_SECONDS)
+            peer.learner.engine.parts.comm_thread.stop(leave_seconds=WAIT_SECONDS)
             peer.learner.close()
 
     with ExitStack() as stack:

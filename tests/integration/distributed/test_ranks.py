@@ -286,7 +286,7 @@ def wait_for_a_missing_broker(folder):
     job = Job("ddp")
     learner = job.join(**arguments)
     learner.broadcast(None)
-    learner._options.join_timeout_seconds = 1.0  # the ranks have met, however late one was
+    learner.engine.options.join_timeout_seconds = 1.0  # the ranks have met, however late one was
     with pytest.raises(UnreachableError, match="No broker answered"):
         learner.start()
     answers = iter([False] * 3)
@@ -346,7 +346,7 @@ def fail_while_training(folder):
             dist.barrier()  # the process that failed is still alive
         job.join(**arguments).start()
         if rank == 0:
-            job.learner._running.comm_thread.mailbox.post(Fenced())
+            job.learner.engine.parts.comm_thread.mailbox.post(Fenced())
         with pytest.raises(FencedError):
             job.train()
         job.learner.close()
@@ -491,7 +491,7 @@ def drain_with_open_contributions(folder):
 
     def write(*arguments, write_shard=rank_model.write_shard):
         if dist.get_rank() == 0:
-            states = learner._running.machine.fragments
+            states = learner.engine.parts.machine.fragments
             unsent.append(sum(one.tokens - (one.open.tokens if one.open else 0) for one in states))
         write_shard(*arguments)
 
@@ -576,7 +576,7 @@ def lose_the_broker(folder):
         job = Job("fsdp")
         with job.join(**arguments) as learner:
             cluster.kill_broker()
-            learner._options.broker_timeout_seconds = 0.2
+            learner.engine.options.broker_timeout_seconds = 0.2
             with pytest.raises(BrokerLostError):
                 job.train(10**6)
     with (

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from isles import Budget, Learner
 from isles.integrations import LeasedSampler
-from isles.workers.learner.loop.deadline import DEADLINE
+from isles.workers.learner.stop.deadline import DEADLINE
 from support.framework_scripts import LightningScript, Module, Net, TransformersScript, make_rows
 from support.trl_scripts import GrpoScript
 

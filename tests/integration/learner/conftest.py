@@ -95,7 +95,7 @@ class Toy:
     def train_until(self, is_done: Callable[[], bool], cursor: dict[int, int] | None = None) -> None:
         def step() -> None:
             self.train(cursor=cursor)
-            self.learner._running.comm_thread.mailbox.wait(0.01)
+            self.learner.engine.parts.comm_thread.mailbox.wait(0.01)
 
         until(is_done, "the training", between=step)
 

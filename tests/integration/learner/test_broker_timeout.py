@@ -22,7 +22,7 @@ def test_a_learner_without_a_broker_checkpoints_and_stops(make_cluster, tmp_path
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=3600.0, log=log) as toy:
         cluster.kill_broker()
         toy.train(3)
-        toy.learner._options.broker_timeout_seconds = 0.2  # only now: a loaded machine may answer as slowly
+        toy.learner.engine.options.broker_timeout_seconds = 0.2  # only now: a loaded machine may answer as slowly
         with pytest.raises(BrokerLostError, match=r"broker_timeout_seconds = 0\.2; its checkpoint keeps its work"):
             toy.train_until(lambda: activity == "idle" and any(toy.learner.flush(0.01) for _ in range(3000)))
         with pytest.raises(UsageError, match="has left"):
@@ -38,8 +38,8 @@ def test_a_learner_without_a_broker_checkpoints_and_stops(make_cluster, tmp_path
 def test_the_limit_comes_from_the_argument_or_the_variable(cluster, monkeypatch):
     assert resolve_broker_timeout(FROM_ENV) == math.inf
     monkeypatch.setenv("ISLES_WORKER__BROKER_TIMEOUT_SECONDS", "1800")
-    assert cluster.make().learner._options.broker_timeout_seconds == 1800
-    assert cluster.make(broker_timeout_seconds=0).learner._options.broker_timeout_seconds == math.inf
+    assert cluster.make().learner.engine.options.broker_timeout_seconds == 1800
+    assert cluster.make(broker_timeout_seconds=0).learner.engine.options.broker_timeout_seconds == math.inf
     for seconds in (-1, math.nan):
         with pytest.raises(ConfigError, match="0 for no limit"):
             cluster.make(broker_timeout_seconds=seconds)

@@ -65,7 +65,7 @@ def test_the_built_in_trainer_reads_the_added_epochs_on_the_longer_schedule(make
         rates.append(worker.trainer._optimizer.param_groups[0]["lr"])
         if len(worker.seen) == 20:
             cluster.ask(RaiseBudget(budget=Budget(tokens=120)))
-            mailbox = worker.learner._running.comm_thread.mailbox
+            mailbox = worker.learner.engine.parts.comm_thread.mailbox
             until(lambda: worker.learner.record.budget.tokens != 40, "the budget", between=lambda: mailbox.wait(0.01))
 
     worker.on_batch = raise_at_half

@@ -40,7 +40,7 @@ def test_checkpoint_has_model_and_cursor_of_one_step(cluster: Any, tmp_path: Pat
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0) as toy:
         for _ in range(6):
             train(toy, 7)
-            toy.learner._running.checkpoints.wait()
+            toy.learner.engine.parts.checkpoints.wait()
             if (folder / "checkpoint.json").exists():
                 copies.append(shutil.copytree(folder, tmp_path / f"age-{len(copies)}"))
     assert copies
@@ -64,7 +64,7 @@ def test_submitted_data_is_not_reread_after_a_stale_checkpoint(cluster: Any, tmp
         toy.train_until(lambda: SHARD in toy.learner.shards)
         train(toy, 5)
         toy.train_until((folder / "checkpoint.json").exists)
-        toy.learner._running.checkpoints.wait()
+        toy.learner.engine.parts.checkpoints.wait()
         shutil.copytree(folder, old)
         train(toy, 30)
     for checkpoint in (old, folder, None):
@@ -80,7 +80,7 @@ def test_restarted_and_late_learners_skip_warmup(cluster: Any, tmp_path: Path) -
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0, budget=Budget(tokens=400)) as toy:
         assert schedule.at(toy.learner.progress) < 0.2
         toy.train_until((folder / "checkpoint.json").exists)
-        toy.learner._running.checkpoints.wait()
+        toy.learner.engine.parts.checkpoints.wait()
         shutil.copytree(folder, old)
         toy.train_until(lambda: toy.learner.progress > 0.3)
     reached = toy.learner.progress
@@ -130,7 +130,7 @@ def test_learners_sharing_a_folder_do_not_overwrite_each_other(cluster: Any, tmp
     with owner as first, other as second:
         first.train(3)
         first.learner.drain(timeout_seconds=0.0)
-        first.learner._running.checkpoints.wait()
+        first.learner.engine.parts.checkpoints.wait()
         second.train(2)
         second.learner.drain(timeout_seconds=0.0)
     assert (saved(tmp_path)["learner"], saved(tmp_path)["num_steps"]) == ("us-0", 3)
@@ -143,7 +143,7 @@ def test_learners_sharing_a_folder_do_not_overwrite_each_other(cluster: Any, tmp
 
 def test_drain_timeout_during_encoding_checkpoints_all_work(cluster: Any, tmp_path: Path) -> None:
     with cluster.make(checkpoint_dir=tmp_path) as toy:
-        released, comm_thread = threading.Event(), toy.learner._running.comm_thread
+        released, comm_thread = threading.Event(), toy.learner.engine.parts.comm_thread
         submit = comm_thread._worker.submit
 
         def hold(job: Any) -> Any:
@@ -151,7 +151,7 @@ def test_drain_timeout_during_encoding_checkpoints_all_work(cluster: Any, tmp_pa
 
         comm_thread._worker.submit = hold
         toy.train(9)
-        assert toy.learner._running.executor._encoding, "a payload is being encoded"
+        assert toy.learner.engine.parts.executor._encoding, "a payload is being encoded"
         drain = threading.Thread(target=toy.learner.drain, args=(0.0,))
         drain.start()
         released.set()
@@ -170,7 +170,7 @@ def test_frozen_learner_drops_reassigned_shards(cluster: Any) -> None:
     thawed = threading.Event()
     with cluster.make("us-0", num_shards=3) as frozen, cluster.make("us-1", num_shards=3) as successor:
         frozen.train_until(lambda: len(frozen.learner.shards) == 3)
-        before, comm_thread = set(frozen.learner.shards), frozen.learner._running.comm_thread
+        before, comm_thread = set(frozen.learner.shards), frozen.learner.engine.parts.comm_thread
         report = comm_thread._progress
 
         def freeze() -> Any:

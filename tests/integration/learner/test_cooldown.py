@@ -59,7 +59,7 @@ def test_a_loop_whose_broker_fails_as_the_cooldown_begins_still_trains_it(make_c
         toy.train(10)
         flush_until(toy.learner, lambda: toy.learner.merged_progress == 0.01)
         with monkeypatch.context() as deaf:
-            deaf.setattr(toy.learner._running.comm_thread.watch, "see_budget", lambda *_: None)
+            deaf.setattr(toy.learner.engine.parts.comm_thread.watch, "see_budget", lambda *_: None)
             cluster.ask(LowerBudget(cooldown=0.5))
             cluster.kill_broker()
             toy.train(10)

@@ -46,7 +46,7 @@ def test_interrupted_step_blocks_further_steps_and_checkpoints(
     def continue_after_error() -> None:
         with toy:
             toy.train_until(lambda: toy.version >= 1)
-            raise_once(monkeypatch, toy.learner._running.executor._flat, "subtract", error)
+            raise_once(monkeypatch, toy.learner.engine.parts.executor._flat, "subtract", error)
             with pytest.raises(type(error)):
                 toy.train_until(lambda: False)
             with pytest.raises(UsageError, match="interrupted halfway"):
@@ -60,7 +60,7 @@ def test_interrupted_step_blocks_further_steps_and_checkpoints(
 def test_fenced_error_is_raised_on_every_step(make_cluster: Callable[..., Any]) -> None:
     toy = make_cluster().make()
     toy.learner.start()
-    toy.learner._running.comm_thread.mailbox.post(Fenced())
+    toy.learner.engine.parts.comm_thread.mailbox.post(Fenced())
     for _ in range(3):
         with pytest.raises(FencedError, match="newer incarnation"):
             toy.train()
@@ -75,7 +75,7 @@ def test_interrupted_checkpoint_blocks_further_steps(
 
     def continue_after_interrupt() -> None:
         with toy:
-            executor = toy.learner._running.executor
+            executor = toy.learner.engine.parts.executor
             capture = executor.capture_checkpoint
 
             def interrupt(*args: Any, **kwargs: Any) -> Any:
@@ -98,7 +98,7 @@ def test_interrupted_drain_checkpoints_all_work(cluster: Any, monkeypatch: pytes
     def interrupt_the_wait() -> None:
         with toy:
             toy.train(5)
-            raise_once(monkeypatch, toy.learner._running.comm_thread.mailbox, "wait", KeyboardInterrupt())
+            raise_once(monkeypatch, toy.learner.engine.parts.comm_thread.mailbox, "wait", KeyboardInterrupt())
 
     with pytest.raises(KeyboardInterrupt):
         interrupt_the_wait()
@@ -143,7 +143,7 @@ def test_interrupted_close_leaves_no_comm_thread(
     toy = cluster.make()
     toy.learner.start()
     toy.train()
-    raise_once(monkeypatch, toy.learner._running.executor, "close", KeyboardInterrupt())
+    raise_once(monkeypatch, toy.learner.engine.parts.executor, "close", KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         toy.learner.close()
     assert not leak_watch.threads("comm_thread-")

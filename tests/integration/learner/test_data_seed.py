@@ -190,4 +190,4 @@ def test_no_checksum_is_sent_if_the_run_or_the_learner_has_private_data(make_clu
     cluster = make_cluster()
     with cluster.make("a", private_data=is_run_private), cluster.make("b", private_data=not is_run_private) as toy:
         toy.train(STEPS)
-        assert toy.learner._running.own_progress.message().draws == Draws()
+        assert toy.learner.engine.parts.own_progress.message().draws == Draws()

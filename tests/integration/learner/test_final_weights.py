@@ -173,7 +173,7 @@ def test_a_run_that_a_dead_peer_left_unfinished_is_reported(make_cluster):
         toy.train(10)
         while not toy.learner.budget_reached:
             toy.learner.flush(0.02)
-        dead.learner._running.comm_thread.stop(leave_seconds=WAIT_SECONDS)  # as when its lease expires
+        dead.learner.engine.parts.comm_thread.stop(leave_seconds=WAIT_SECONDS)  # as when its lease expires
         dead.learner.close()
         assert not toy.learner.load_final_weights()
     [(event, text)] = warnings_of(log)

@@ -44,7 +44,7 @@ class Pair:
         acting.result(WAIT_SECONDS)
 
     def kill_peer(self):
-        self.peer.learner._running.comm_thread.stop(leave_seconds=WAIT_SECONDS)  # as when its lease expires
+        self.peer.learner.engine.parts.comm_thread.stop(leave_seconds=WAIT_SECONDS)  # as when its lease expires
         self.peer.learner.close()
 
 

@@ -10,9 +10,10 @@ import pytest
 import torch
 from torch.utils.data import ChainDataset, DataLoader
 
-from isles import Budget, Learner
+from isles import Budget
 from isles.integrations import LeasedSampler
 from isles.proto.errors import NonFiniteError, UsageError
+from isles.workers.learner.engine import Engine
 from isles.workers.sampling.sampler import ExampleSampler
 from support.wait import WAIT_SECONDS, until
 
@@ -161,7 +162,7 @@ def train_beside_a_slow_peer(cluster, size, epochs, batch_size, **options):
     with cluster.make("slow", budget=Budget(tokens=epochs * size)) as slow, cluster.make("fast") as fast:
         readers = [Reader(toy, size, batch_size, **options) for toy in (slow, fast)]
         seen = readers[0].train(1) + readers[1].train(1)
-        is_waiting = on_first_flush(fast.learner)
+        is_waiting = on_first_flush(fast.learner.engine)
         with ThreadPoolExecutor(1) as pool:
             of_fast = pool.submit(readers[1].train)
             assert is_waiting.wait(WAIT_SECONDS)
@@ -185,7 +186,7 @@ def test_only_the_padding_of_each_learners_last_step_displaces_examples(make_clu
 def test_a_waiting_learner_takes_over_the_examples_of_a_peer_that_leaves(make_cluster):
     cluster = make_cluster()
     with cluster.make("stays", budget=Budget(tokens=40)) as toy, ThreadPoolExecutor(1) as pool:
-        is_waiting = on_first_flush(toy.learner)
+        is_waiting = on_first_flush(toy.learner.engine)
         with cluster.make("leaves") as peer:
             seen = Reader(peer, 40, 4).train(2)
             rest = pool.submit(Reader(toy, 40, 4).train)
@@ -213,7 +214,7 @@ def test_examples_are_repeated_to_replace_lost_work(make_cluster):
 
 def test_a_learner_with_unequal_tokens_per_example_goes_on_to_the_next_epoch(make_cluster):
     with make_cluster().make(budget=Budget(tokens=80)) as toy:
-        reader, seen, is_waiting = Reader(toy, 40, 4), [], on_first_flush(toy.learner)
+        reader, seen, is_waiting = Reader(toy, 40, 4), [], on_first_flush(toy.learner.engine)
         for batch in reader.batches:
             reader.sampler.step(tokens=4 if seen else 8)  # the first step alone suggests a budget of one epoch
             seen += batch
@@ -229,8 +230,8 @@ def test_callbacks_of_different_speeds_train_each_example_once(make_cluster, tmp
 
     script, cluster = getattr(framework_scripts, kind), make_cluster()
     slow, fast = (script(tmp_path / name, cluster, name, size=60) for name in ("slow", "fast"))
-    has_paused, is_waiting, flush = Event(), Event(), Learner.flush
-    monkeypatch.setattr(Learner, "flush", lambda learner, seconds: is_waiting.set() or flush(learner, seconds))
+    has_paused, is_waiting, flush = Event(), Event(), Engine.flush
+    monkeypatch.setattr(Engine, "flush", lambda learner, seconds: is_waiting.set() or flush(learner, seconds))
 
     def pause(net, _):
         if net.seen:

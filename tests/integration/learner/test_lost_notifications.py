@@ -40,7 +40,7 @@ def test_learners_join_and_sync_without_notifications(lossy_cluster: Any) -> Non
 def test_rejection_reaches_its_learner_without_notifications(lossy_cluster: Any) -> None:
     with lossy_cluster.make() as toy:
         toy.train_until(lambda: lossy_cluster.reject_pending(0, "too odd for this test") == 1)
-        toy.train_until(lambda: toy.learner._running.machine.fragments[0].open is None)
+        toy.train_until(lambda: toy.learner.engine.parts.machine.fragments[0].open is None)
         lossy_cluster.start_outer()
         toy.train_to(1)
     assert lossy_cluster.status().totals.rejected == 1

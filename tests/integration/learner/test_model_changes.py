@@ -126,7 +126,7 @@ def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_th
     monkeypatch.setattr(inspection, "digest_of", recorded(inspection.digest_of))
     monkeypatch.setattr(flat.FlatModel, "gather", recorded(flat.FlatModel.gather))
     toy = request.getfixturevalue("toy")
-    toy.learner._checks._audit._hashes_in_background = False  # as on any device but the CPU
+    toy.learner.engine.options.checks._audit._hashes_in_background = False  # as on any device but the CPU
     toy.model[0].bias.add_(1)
     with pytest.raises(ManifestError, match="frozen and was changed"):
         toy.train(8)
@@ -194,7 +194,7 @@ def test_a_buffer_that_is_too_large_to_send_may_not_change(cluster):
     model.register_buffer("codes", torch.zeros(inspection.COPIED_WORDS_MIN + 1, dtype=torch.uint8))
     toy = cluster.make(model=model)
     toy.learner.start()
-    watch = toy.learner._options.checks._audit
+    watch = toy.learner.engine.options.checks._audit
     model.codes = model.codes.clone()
     watch.find_suspects()
     toy.train()
@@ -362,7 +362,7 @@ def test_a_restart_does_not_forget_that_the_script_unfreezes_a_layer(cluster, tm
 
 
 def test_a_background_check_during_a_swap_of_frozen_values_is_harmless(toy):
-    watch, own = toy.learner._options.checks._audit, copy.deepcopy(toy.model.state_dict())
+    watch, own = toy.learner.engine.options.checks._audit, copy.deepcopy(toy.model.state_dict())
     load(toy.model, {name: values + 1 for name, values in own.items()})
     watch.find_suspects()
     assert watch.suspects == {"0.bias"}

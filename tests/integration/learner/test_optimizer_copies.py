@@ -71,7 +71,7 @@ def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) 
         first = idle.values
 
         def step_without_work():
-            idle.learner._running.comm_thread.mailbox.wait(0.01)
+            idle.learner.engine.parts.comm_thread.mailbox.wait(0.01)
             take_empty_step(idle)
 
         for version in range(1, 4):
@@ -80,7 +80,7 @@ def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) 
         cluster.kill_outer()  # a newer version would move the anchors in the background
         heads = {one.fragment: one.version for one in cluster.status().fragments}
         until(lambda: idle.learner.versions == heads, "the newest versions", between=step_without_work)
-        executor = idle.learner._running.executor
+        executor = idle.learner.engine.parts.executor
         for fragment, held in executor.deltas.held.items():
             assert torch.allclose(executor._flat.gather(fragment), held.values, atol=1e-5)
         assert not torch.allclose(idle.values, first, atol=1e-3)

@@ -5,7 +5,7 @@ from torch.optim import lr_scheduler as lr
 
 from isles import Budget
 from isles.proto.errors import ScriptError
-from isles.workers.learner.loop import own_counts
+from isles.workers.learner.checks import own_counts
 from support.loop_scripts import Script
 from support.wait import until
 
@@ -97,7 +97,7 @@ def test_with_a_plateau_scheduler_all_workers_validate(loop_cluster):
     scripts = [Script(loop_cluster, name, lr.ReduceLROnPlateau, budget=Budget(tokens=100)) for name in "abc"]
     for script in scripts:
         script.learner.start()
-    watches = [script.learner._running.comm_thread.watch for script in scripts]
+    watches = [script.learner.engine.parts.comm_thread.watch for script in scripts]
     until(lambda: sum(watch.validates_for_site for watch in watches) == 1, "the choice of one worker")
     assert all(script.learner.is_validation_due for script in scripts)
 
@@ -105,7 +105,7 @@ def test_with_a_plateau_scheduler_all_workers_validate(loop_cluster):
 @pytest.mark.filterwarnings("ignore:Detected call of")  # torch steps the inner sequence in the constructor
 @pytest.mark.parametrize("milestones", [(0, 4), (3, 4)])
 def test_a_nested_sequence_rewinds_to_its_own_start(milestones):
-    from isles.workers.learner.loop.schedulers import DrivenScheduler
+    from isles.workers.learner.rates.schedulers import DrivenScheduler
 
     def make(one):
         inner = lr.SequentialLR(one, [lr.LinearLR(one, 0.1), lr.ExponentialLR(one, 0.5)], [milestones[0]])

@@ -14,8 +14,8 @@ from torch.utils.data import BatchSampler, DataLoader, WeightedRandomSampler
 from isles import Budget
 from isles.integrations import LeasedSampler
 from isles.proto.errors import UsageError
-from isles.workers.integrations import batch_rules
 from isles.workers.integrations.loss_parameters import with_loss_parameters
+from isles.workers.learner.data import batch_rules
 
 pytestmark = [
     pytest.mark.long,

@@ -18,10 +18,10 @@ def test_a_drain_checkpoints_while_it_waits(cluster, tmp_path, monkeypatch, is_i
         if is_idle:
             toy.learner.flush()
 
-        mailbox = toy.learner._running.comm_thread.mailbox
+        mailbox = toy.learner.engine.parts.comm_thread.mailbox
 
         def kill_once_saved(seconds, wait=mailbox.wait):
-            toy.learner._running.checkpoints.wait()
+            toy.learner.engine.parts.checkpoints.wait()
             if not (tmp_path / "own" / "checkpoint.json").exists():
                 return wait(seconds)
             shutil.copytree(tmp_path / "own", tmp_path / "at-kill")
@@ -48,7 +48,7 @@ def test_a_drain_submits_all_work_while_a_checkpoint_is_being_written(make_clust
 
     with cluster.make(checkpoint_dir=tmp_path / "own", checkpoint_seconds=3600.0) as toy:
         monkeypatch.setattr(checkpoint, "write_checkpoint", write_slowly)
-        assert toy.learner._running.checkpoints.write()
+        assert toy.learner.engine.parts.checkpoints.write()
         toy.train(5)
     assert (written[0], written[-1]) == (0, 5)
 
@@ -56,7 +56,7 @@ def test_a_drain_submits_all_work_while_a_checkpoint_is_being_written(make_clust
 def test_an_idle_learner_writes_the_checkpoint_that_is_due(make_cluster, tmp_path):
     with make_cluster().make(checkpoint_dir=tmp_path / "own", checkpoint_seconds=3600.0) as toy:
         toy.train(5)
-        toy.learner._running.checkpoints._due_at = 0.0
+        toy.learner.engine.parts.checkpoints._due_at = 0.0
         assert any(toy.learner.flush(0.1) for _ in range(600))
-        toy.learner._running.checkpoints.wait()
+        toy.learner.engine.parts.checkpoints.wait()
         assert (tmp_path / "own" / "checkpoint.json").exists()

@@ -121,7 +121,7 @@ def test_a_checkpoint_of_any_age_is_safe(make_cluster: Any, tmp_path: Path, rule
         for version in range(1, 5):
             first.train_to(version)
             first.train_until((folder / "checkpoint.json").exists)
-            first.learner._running.checkpoints.wait()
+            first.learner.engine.parts.checkpoints.wait()
             copies.append(shutil.copytree(folder, tmp_path / f"age-{version}"))
     for checkpoint in copies:
         with cluster.make(checkpoint_dir=checkpoint) as again:
@@ -218,14 +218,14 @@ def test_checkpoint_with_nan_does_not_corrupt_the_restart(cluster: Any, tmp_path
     folder, kept = tmp_path / "checkpoint", tmp_path / "kept"
     with cluster.make(checkpoint_dir=folder) as toy:
         toy.train_to(1)
-        toy.train_until(lambda: not toy.learner._running.executor._encoding)  # else there is no checkpoint now
+        toy.train_until(lambda: not toy.learner.engine.parts.executor._encoding)  # else there is no checkpoint now
         with torch.no_grad():
             for one in toy.model.parameters():
                 one.fill_(torch.nan)
                 toy.optimizer.state[one]["exp_avg"].fill_(torch.nan)
-        toy.learner._running.checkpoints.wait()
-        toy.learner._running.checkpoints.write()
-        toy.learner._running.checkpoints.wait()
+        toy.learner.engine.parts.checkpoints.wait()
+        toy.learner.engine.parts.checkpoints.write()
+        toy.learner.engine.parts.checkpoints.wait()
         shutil.copytree(folder, kept)
         toy.train_to(toy.version + 3)
     shutil.rmtree(folder)

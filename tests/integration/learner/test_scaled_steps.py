@@ -44,12 +44,12 @@ def test_the_factor_follows_a_learner_that_joins_and_leaves(cluster, capfd):
 def test_a_learner_that_joins_with_a_lower_rate_keeps_the_runs_peak(cluster):
     cluster.start_outer()
     with cluster.make("us-0", sync=SyncSettings()) as first:  # its rate is the limit
-        first.train_until(lambda: first.learner._session.view.scaling == (1, 0.01))
+        first.train_until(lambda: first.learner.engine.session.view.scaling == (1, 0.01))
         with cluster.make("us-1", optimizer=slow_adam) as second:
 
             def counts_both():
                 assert factor_of(second) == 1
-                return second.learner._scaler.num_learners > 1.5
+                return second.learner.engine.scaler.num_learners > 1.5
 
             first.train_until(counts_both)
             assert factor_of(second) == 1

@@ -20,7 +20,7 @@ from pathlib import Path
 
 sys.path.insert(0, sys.argv[1])
 from conftest import Cluster
-from isles.workers.learner.loop import deadline
+from isles.workers.learner.stop import deadline
 from support.wait import until
 
 def make(name, **arguments):
@@ -133,8 +133,8 @@ with a:
     print(a.values.sum().item())
     a.model.eval()
     with a.learner.validation():
-        drain = a.learner._session.drain
-        a.learner._session.drain = lambda seconds: (print(a.values.sum().item()), drain(seconds))
+        drain = a.learner.engine.session.drain
+        a.learner.engine.session.drain = lambda seconds: (print(a.values.sum().item()), drain(seconds))
         terminate()
         hang()
 """

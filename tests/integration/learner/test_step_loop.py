@@ -77,7 +77,7 @@ def test_after_a_break_another_worker_goes_on_with_the_next_number(loop_cluster)
 
 def test_an_exception_submits_nothing_and_ends_no_run(loop_cluster, monkeypatch):
     script, drains = Script(loop_cluster), []
-    monkeypatch.setattr(script.learner, "drain", drains.append)
+    monkeypatch.setattr(script.learner.engine, "drain", drains.append)
 
     def crash():
         for _ in (step for step in script.learner.steps(100)):  # a wrapper, as tqdm is one
@@ -87,7 +87,7 @@ def test_an_exception_submits_nothing_and_ends_no_run(loop_cluster, monkeypatch)
     with pytest.raises(KeyError):
         crash()
     assert not drains
-    assert script.learner._session.has_left
+    assert script.learner.engine.session.has_left
 
 
 def test_lost_numbers_are_made_up_for(loop_cluster):

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from isles.proto.errors import ConfigError
-from isles.workers.learner.loop.signals import DEFAULT_HANDLERS
+from isles.workers.learner.stop.signals import DEFAULT_HANDLERS
 
 pytestmark = pytest.mark.long
 

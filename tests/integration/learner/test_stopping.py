@@ -82,7 +82,7 @@ def test_stop_ends_a_deterministic_wait_for_a_version(
         cluster.kill_outer()
         thread = threading.Thread(target=toy.train, args=(20,))
         thread.start()
-        waiting = toy.learner._running.executor
+        waiting = toy.learner.engine.parts.executor
         while not waiting._awaited:
             assert thread.is_alive()
             thread.join(0.01)

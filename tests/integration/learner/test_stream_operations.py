@@ -15,8 +15,8 @@ import pytest
 import torch
 
 from isles.proto.errors import UsageError
-from isles.workers.integrations.leased_stream import LeasedStream
-from isles.workers.integrations.stream_files import DividedStream
+from isles.workers.learner.data.leased_stream import LeasedStream
+from isles.workers.learner.data.stream_files import DividedStream
 from support.framework_scripts import TransformersScript
 from support.stream_operations import ENDLESS, NOT_SWEPT, POSITION, ROWS, SHARES, TAILS, Files
 from support.wait import until

@@ -12,8 +12,8 @@ import pytest
 from datasets.distributed import split_dataset_by_node
 
 from isles.proto.errors import UsageError
-from isles.workers.integrations.leased_stream import LeasedStream
-from isles.workers.integrations.stream_files import DividedStream
+from isles.workers.learner.data.leased_stream import LeasedStream
+from isles.workers.learner.data.stream_files import DividedStream
 from support.framework_scripts import BATCH_SIZE, Net, TransformersScript, make_rows
 from support.stream_operations import Files
 from support.wait import WAIT_SECONDS, until
@@ -149,7 +149,7 @@ def test_a_learner_that_holds_all_shards_hands_some_to_a_new_one(make_cluster):
 
 
 def test_a_learner_without_a_shard_warns_and_takes_over_the_next_free_one(make_cluster, monkeypatch):
-    monkeypatch.setattr("isles.workers.integrations.stream_shards.SHARDS_MIN", 1)
+    monkeypatch.setattr("isles.workers.learner.data.stream_shards.SHARDS_MIN", 1)
     cluster = make_cluster()
     with cluster.make("b") as second:
         stream = leased(second, rows(1))
@@ -163,7 +163,7 @@ def test_a_learner_without_a_shard_warns_and_takes_over_the_next_free_one(make_c
 
 
 def test_a_learner_stops_waiting_for_a_peer_that_holds_all_shards_and_does_not_step(make_cluster, monkeypatch):
-    monkeypatch.setattr("isles.workers.integrations.leased_stream.HANDOVER_SECONDS", 0)
+    monkeypatch.setattr("isles.workers.learner.data.leased_stream.HANDOVER_SECONDS", 0)
     cluster = make_cluster()
     with cluster.make("a") as first:
         early = leased(first, rows(8).shuffle(seed=1))

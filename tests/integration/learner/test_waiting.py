@@ -23,7 +23,7 @@ OPTIONS = {"sync": SyncSettings(num_fragments=2), "budget": Budget(tokens=10 * S
 
 
 def has_limit(toy):
-    lead = toy.learner._running.comm_thread._lead
+    lead = toy.learner.engine.parts.comm_thread._lead
     return 0 if lead.is_first else lead.steps
 
 
@@ -43,7 +43,7 @@ def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
         list(pool.map(train_together, (a, b), (together, together)))
         assert min(a.version, b.version) >= 10
         assert a.learner.seconds_waited + b.learner.seconds_waited > 0
-        timing = a.learner._running.own_progress.message().timing
+        timing = a.learner.engine.parts.own_progress.message().timing
         assert timing.round_seconds > 0
 
 
@@ -56,7 +56,7 @@ def test_learners_that_wait_first_get_whitened_versions_and_survive_a_restart(cl
     together = threading.Barrier(2)
 
     def train(toy):
-        train_together(toy, together, lambda: toy.learner._running.machine.waits_to_whiten)
+        train_together(toy, together, lambda: toy.learner.engine.parts.machine.waits_to_whiten)
         assert not toy.learner.budget_reached
         if toy.name == "a" and role != "none":
             getattr(cluster, f"kill_{role}")()
@@ -97,7 +97,7 @@ def test_a_wait_ends_with_a_stop_request_or_when_the_peer_leaves(cluster, monkey
     ):
         try:
             # Work that has met an outage waits for a merge, so `a` must first hear that there is an outer.
-            comm_thread = a.learner._running.comm_thread
+            comm_thread = a.learner.engine.parts.comm_thread
             until(lambda: comm_thread.outage, "the outage")
             outer = HungOuter(cluster)
             until(lambda: not comm_thread.outage, "the end of the outage", between=outer.renew)
@@ -131,11 +131,11 @@ def test_a_learner_trains_through_a_fifth_of_the_run_in_an_outage(cluster, monke
 
         if outage == "broker":
             cluster.kill_broker()
-        until(lambda: toy.learner._running.comm_thread.outage == outage, "the outage")
+        until(lambda: toy.learner.engine.parts.comm_thread.outage == outage, "the outage")
         training = pool.submit(train)
         try:
             until(lambda: "learner.waiting" in log.events() and toy.learner.seconds_waited, "the wait")
-            assert toy.learner.num_steps == toy.learner._running.machine.fragments[0].open.taken_at + STEPS // 5
+            assert toy.learner.num_steps == toy.learner.engine.parts.machine.fragments[0].open.taken_at + STEPS // 5
             match ending:
                 case "return":
                     cluster.start_outer()
@@ -144,7 +144,7 @@ def test_a_learner_trains_through_a_fifth_of_the_run_in_an_outage(cluster, monke
                 case "finish":
                     cluster.ask(Finish())
                 case "timeout":
-                    toy.learner._options.broker_timeout_seconds = 0.1
+                    toy.learner.engine.options.broker_timeout_seconds = 0.1
             assert isinstance(training.exception(WAIT_SECONDS), BrokerLostError if ending == "timeout" else type(None))
             assert (toy.learner.num_steps >= STEPS) == (ending == "return")
         finally:
@@ -159,7 +159,7 @@ def test_a_signal_lets_a_loop_see_its_own_stop_flag_in_an_outage(cluster):
             until(lambda: toy.learner.seconds_waited, "the wait")
             signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
-        until(lambda: toy.learner._running.comm_thread.outage, "the outage")
+        until(lambda: toy.learner.engine.parts.comm_thread.outage, "the outage")
         before = signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
         try:
             pool.submit(interrupt)

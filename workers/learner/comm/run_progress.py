@@ -31,10 +31,10 @@ class RunProgress:
         """Whether this site has spent its privacy budget."""
         self.has_reached_budget = False
         """Whether `budget_reached` has ever been true under the present budget."""
-        self.is_loop_going = False
-        """Whether the script has seen `budget_reached` false since its last step, and so may make up for lost work."""
         self.was_short_at_step = False
-        """Whether the step of such a loop has just ended short of the budget."""
+        """Whether the last call of a script's loop was a step that ended short of the budget."""
+        self.has_awaited_peers = False
+        """Whether its step has waited at the budget, so that the further steps of a loop that goes on do not."""
         self._record = record
         self._session = session
         self._comm_thread = comm_thread
@@ -100,10 +100,6 @@ class RunProgress:
         return is_reached or self.is_site_spent() or self.is_stopped_early
 
     @property
-    def is_connected(self) -> bool:
-        return self._comm_thread.is_connected
-
-    @property
     def workload(self) -> Workload | None:
         estimate = self._comm_thread.estimate
         return None if estimate is None else estimate.workload
@@ -117,10 +113,7 @@ class RunProgress:
 
     def ends_loop(self) -> bool:
         """Return `budget_reached` to a script's loop, which must not end before its step has waited for the peers."""
-        was_short, self.was_short_at_step = self.was_short_at_step, False  # once, so that a loop may poll
-        is_reached = self.budget_reached and not (was_short and self.is_peer_work_due)
-        self.is_loop_going |= not is_reached
-        return is_reached
+        return self.budget_reached and not (self.was_short_at_step and self.is_peer_work_due)
 
     @property
     def is_stopped_early(self) -> bool:

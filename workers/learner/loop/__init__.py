@@ -1,1 +1,4 @@
-"""What a script for one machine needs on several: own random numbers, a schedule by the run, and a clean stop."""
+"""`Learner.steps`, `Learner.epochs` and `Learner.share`: loops whose counters are the run's.
+
+A *pass* is one turn of the script's innermost loop: a step number, or a batch. Start at `run_loop.py`.
+"""

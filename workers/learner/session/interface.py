@@ -8,10 +8,9 @@ from typing import Protocol
 from isles.proto.errors import UsageError
 from isles.proto.messages import ShardGroup
 from isles.proto.run.record import RunRecord
-from isles.workers.learner.session.startup import WantedBudget
-from isles.workers.learner.session.view import View
 from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.view import View
 
 
 class LearnerSession(Protocol):
@@ -47,7 +46,7 @@ class LearnerSession(Protocol):
 
     def set_tokens(self, tokens: int) -> None: ...
 
-    def start(self, wanted_budget: WantedBudget) -> None: ...
+    def start(self) -> None: ...
 
     def step(self, report: Callable[[], StepReport]) -> None:
         """Record an inner step. If `report` refuses the arguments of one rank, all ranks raise its error."""

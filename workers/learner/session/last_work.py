@@ -1,68 +1,62 @@
-"""Wait for the unmerged work that fills the budget, so that a learner can make up for any that is lost.
+"""Wait for the unmerged work that fills the budget, so that a worker can make up for any that is lost."""
 
-The trainer and the callbacks wait between their steps. A script's own loop waits inside its last `Learner.step`.
-"""
-
-from __future__ import annotations
-
+import math
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Final
 
 from isles.proto.messages import Workload
-from isles.workers.learner.comm.run_end import PEER_STEP_SECONDS_MAX
+from isles.workers.learner.view import View
 
 FLUSH_SECONDS: Final = 0.05
 """Longest wait between checks for the end of the run."""
+STALL_SECONDS: Final = 300.0
+"""Time without progress by any worker after which a waiting one does the remaining work itself. This covers
+the hung peers that the broker has not marked as stalled: those in their first step or in a flush."""
 
 
-class Run(Protocol):
-    """The `Learner` properties that the wait reads."""
+class PeerStallWatch:
+    """Tells an idle worker when no worker has made progress, or waited for a round, for `STALL_SECONDS`."""
 
-    @property
-    def budget_reached(self) -> bool: ...
+    def __init__(self) -> None:
+        self.progressed_at = -math.inf
+        """The time of the last `is_stalled` that saw progress, or of the first one."""
+        self._seen: tuple[float, int] | None = None
 
-    @property
-    def merged_progress(self) -> float: ...
-
-    @property
-    def is_connected(self) -> bool: ...
-
-    @property
-    def workload(self) -> Workload | None: ...
+    def is_stalled(self, view: View, now: float) -> bool:
+        workload = view.workload or Workload()
+        seen = view.merged_progress, workload.tokens_peers
+        if seen != self._seen or (workload.num_waiting and view.is_connected):
+            self._seen, self.progressed_at = seen, now
+        return now - self.progressed_at >= STALL_SECONDS
 
 
 def await_last_work(
-    run: Run,
+    view: Callable[[], View],
     flush: Callable[[float], bool],
     *,
     is_over: Callable[[], bool],
-    read_time: Callable[[], float],
+    now: Callable[[], float],
     timeout_seconds: float,
-    replace_hung_peers: Callable[[float], None] | None = None,
+    replace_peers: Callable[[], None],
 ) -> bool:
-    """Flush until the run needs another step or `is_over`. Return False if the wait timed out instead.
+    """Flush until the run needs another step or `is_over`. Return False if the broker or the outer seems to be gone.
 
     Args:
-        run: The learner.
+        view: Returns what the worker knows.
         flush: Its `flush`.
         is_over: Whether the run is finished, or the caller wants to stop.
-        read_time: Returns seconds, which must be equal on all ranks that wait.
-        timeout_seconds: Longest wait without progress.
-        replace_hung_peers: Called with the time in each turn. With it, no wait for peers times out.
+        now: Returns seconds, which must be equal on all ranks that wait.
+        timeout_seconds: Longest wait without progress and without a peer that trains.
+        replace_peers: Called if those peers hang. It must stop counting their work.
     """
-    seen, progressed_at, healthy_at = None, 0.0, 0.0
-    while run.budget_reached and not is_over():
-        now, workload = read_time(), run.workload or Workload()
-        if (progress := (run.merged_progress, workload.tokens_peers)) != seen:
-            seen, progressed_at, healthy_at = progress, now, now
+    stall, healthy_at = PeerStallWatch(), -math.inf
+    while view().budget_reached and not is_over():
+        time, workload = now(), view().workload or Workload()
+        if stall.is_stalled(view(), time):
+            replace_peers()
         is_merged = flush(FLUSH_SECONDS)
-        if replace_hung_peers is not None:
-            replace_hung_peers(now)
-            awaits_peers = is_merged or workload.num_training > 0
-        else:  # one step of a peer may take longer than the timeout
-            awaits_peers = workload.num_training > 0 and now - progressed_at < PEER_STEP_SECONDS_MAX
-        if awaits_peers and run.is_connected:
-            healthy_at = now
-        elif now - healthy_at >= timeout_seconds:
+        if (is_merged or workload.num_training) and view().is_connected:
+            healthy_at = time
+        elif time - max(healthy_at, stall.progressed_at) >= timeout_seconds:
             return False
     return True

@@ -6,7 +6,7 @@ import atexit
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final, SupportsInt
+from typing import Final, SupportsInt, cast
 
 from isles.proto.errors import ScriptError, UsageError
 from isles.proto.messages import Pace, ShardGroup
@@ -25,17 +25,18 @@ from isles.workers.learner.optimizers.step_scaling import StepScaler
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
 from isles.workers.learner.session.last_work import await_last_work
+from isles.workers.learner.session.live_view import LiveView
 from isles.workers.learner.session.model_access import LocalAccess, ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.pacer import Pacer
 from isles.workers.learner.session.saved_state import SavedState
 from isles.workers.learner.session.signal_watch import watch_signals
-from isles.workers.learner.session.startup import Startup, WantedBudget, lock_identity
-from isles.workers.learner.session.view import View
+from isles.workers.learner.session.startup import Startup, lock_identity
 from isles.workers.learner.sync.counters import parse_step
 from isles.workers.learner.sync.events import DrainRequested, Reading, StepReport
 from isles.workers.learner.telemetry import MetricWindow
 from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.view import View
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""
@@ -88,7 +89,7 @@ class LocalSession(LearnerSession):
 
     @property
     def view(self) -> View:
-        return View(self.parts)
+        return cast(View, LiveView(self.parts))
 
     @property
     def record(self) -> RunRecord:
@@ -136,10 +137,10 @@ class LocalSession(LearnerSession):
 
     # ---------------------------------------------------------------------------------------------------------- joining
 
-    def start(self, wanted_budget: WantedBudget) -> None:
-        self.join(LocalAccess(self._options), wanted_budget)
+    def start(self) -> None:
+        self.join(LocalAccess(self._options))
 
-    def join(self, access: ModelAccess, wanted_budget: WantedBudget) -> None:
+    def join(self, access: ModelAccess) -> None:
         """Join the run with the model behind `access`. Call `close` if it fails."""
         self._access = access
         self._identity = lock_identity(self._options, access.poll_stop)
@@ -147,7 +148,7 @@ class LocalSession(LearnerSession):
         startup = Startup(self._options, access, self._identity, self.loaded, self._first_tokens)
         self._log = startup.log
         self._progress_log = startup.progress_log
-        self._parts = startup.join(wanted_budget, self._must_stop)
+        self._parts = startup.join(self._must_stop)
         self._parts.run_progress.counts_peers = self._counts_peers
         self._parts.own_progress.thread.claim()
         if PRIVATE_SITES in self.record.features:
@@ -234,21 +235,23 @@ class LocalSession(LearnerSession):
 
     def await_peers(self) -> None:
         parts, run = self.parts, self.parts.run_progress
-        is_going, run.is_loop_going, run.was_short_at_step = run.is_loop_going, False, False
-        if not is_going or parts.own_progress.thread.is_shared:
+        run.was_short_at_step = False
+        if parts.own_progress.thread.is_shared:
             return
         if not run.budget_reached:
-            run.was_short_at_step = True
-        elif run.is_peer_work_due:
+            run.was_short_at_step, run.has_awaited_peers = True, False
+        elif run.is_peer_work_due and not run.has_awaited_peers:
             with watch_signals() as has_signal:
                 await_last_work(
-                    run,
+                    lambda: self.view,
                     partial(self.flush, may_end=False),
                     is_over=lambda: not run.is_peer_work_due or has_signal() or self._must_stop(),
-                    read_time=self._options.clock.now,
+                    now=self._options.clock.now,
                     timeout_seconds=self._options.drain_timeout_seconds,
+                    replace_peers=self.ignore_peers,
                 )
                 run.was_short_at_step = not run.budget_reached
+            run.has_awaited_peers = run.budget_reached
             self._end_flush()  # the script may train on or pause, and a learner that drains is never seen to stall
             parts.own_progress.report(parts.comm_thread, run)
 

@@ -13,22 +13,18 @@ from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from isles.proto.client.route import Route
-from isles.proto.config.settings import DEFAULT_RUN
 from isles.proto.errors import ConfigError
 from isles.proto.messages import COUNT_MAX, Hello
 from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import NAME_LENGTH_MAX, is_name
-from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run.record import Budget, RunRecord
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.environment import (
     FromEnv,
-    default_budget,
     default_checkpoint_dir,
-    default_seed,
-    default_sync,
     worker_settings,
 )
 from isles.workers.learner.privacy.guard import PrivacyGuard
@@ -53,7 +49,9 @@ class Options:
     route: Route
     hello: Hello
     """The first message to the broker. Its ID is empty if the user chose none."""
-    new_run: NewRun | None
+    unsized_run: NewRun
+    """The settings of a new run, but not its budget, which a loop may bring."""
+    new_run: NewRun | None = None
     """The run to start if the broker has none; None for a learner without a budget."""
     num_shards: int
     checkpoint_dir: Path | None
@@ -79,8 +77,11 @@ class Options:
     """The fingerprints of the script's schedule, and of what else only a callback can see."""
     is_resumed_by_script: bool = False
     """Set by a callback whose framework has loaded its own checkpoint, and with it the local tensors."""
-    asks_for_validation: bool = False
-    """Set once the loop has read `is_validation_due`."""
+    has_validated: bool = False
+    step_awaits_peers: bool = False
+    """Whether the step that reaches the budget waits for the others' work, because no `BudgetDriver` ends the loop."""
+    wanted_budget: Callable[[Budget, RunRecord], Budget] = lambda own, _: own
+    """Maps the worker's own budget, and the run that it has joined, to the budget that this run would need."""
     planned_steps: StepCount | None = None
     """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
     epoch_steps: int = 0
@@ -100,35 +101,6 @@ def check_names(**names: str | None) -> None:
     for argument, name in names.items():
         if name is not None and not is_name(name):
             raise ConfigError(f"{argument} = {name!r} is not a valid name. Use {NAME_RULE}.")
-
-
-def resolve_new_run(
-    run: str,
-    sync: SyncSettings | FromEnv | None,
-    budget: Budget | FromEnv | None,
-    seed: int | FromEnv,
-    task: str,
-    task_settings: Mapping[str, Scalar] | None,
-    corpus_digest: str,
-    *,
-    private_data: bool = False,
-) -> NewRun | None:
-    """Return the settings of a new run, or None without a budget. Raises ConfigError for an invalid variable."""
-    budget = default_budget() if isinstance(budget, FromEnv) else budget
-    sync = default_sync() if isinstance(sync, FromEnv) else sync
-    seed = default_seed() if isinstance(seed, FromEnv) else seed
-    if budget is None:
-        return None
-    return NewRun(
-        run=run or DEFAULT_RUN,
-        sync=sync or SyncSettings(),
-        budget=budget,
-        seed=seed,
-        task=task,
-        task_settings=dict(task_settings or {}),
-        corpus_digest=corpus_digest,
-        private_data=private_data,
-    )
 
 
 def site_size(argument: str, count: object, *, private_data: bool) -> int:

@@ -137,7 +137,7 @@ class OwnProgress:
             peak_rate=self.peak_rate,
             scale_max=min(self.scale_max, LEARNERS_MAX),
             is_drained=self.is_drained,
-            offers_validation=self._options.asks_for_validation or not progress.steps,
+            offers_validation=self._options.has_validated or not progress.steps,
             is_not_finite=self._non_finite.is_failing and not self._machine.sync.is_deterministic,
             checkpoint_error=self.checkpoint_error,
             examples_repeated=self.examples_repeated,

@@ -18,14 +18,14 @@ from isles.workers.learner.checks.owner import REFUSALS
 from isles.workers.learner.distributed.group import RankGroup
 from isles.workers.learner.distributed.topology import Topology
 from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
+from isles.workers.learner.session.live_view import pack_view, unpack_view
 from isles.workers.learner.session.local import LocalSession
 from isles.workers.learner.session.model_access import GroupAccess
 from isles.workers.learner.session.options import Options
-from isles.workers.learner.session.startup import WantedBudget
-from isles.workers.learner.session.view import View, pack_view, unpack_view
 from isles.workers.learner.sync.decay import join_ranks
 from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.view import View
 
 Lead = Callable[[list[Any]], Any]
 """The leader's part of a collective call. It receives the arguments of all ranks."""
@@ -89,7 +89,7 @@ class RankSession(LearnerSession):
     def set_tokens(self, tokens: int) -> None:
         self._local.set_tokens(tokens)
         if self._view is not None:
-            vars(self._view)["tokens"] = tokens  # until the next call brings the leader's value
+            self._view.tokens = tokens  # until the next call brings the leader's value
 
     def raise_failure(self) -> None:
         """Do nothing: the next collective call raises it on all ranks."""
@@ -99,9 +99,9 @@ class RankSession(LearnerSession):
 
     # ------------------------------------------------------------------------------------------------------------ calls
 
-    def start(self, wanted_budget: WantedBudget) -> None:
+    def start(self) -> None:
         def lead(_: list[Any]) -> str:
-            self._local.join(GroupAccess(self._options, self._group), wanted_budget)
+            self._local.join(GroupAccess(self._options, self._group))
             self._group.flat.initial.clear()
             return self._local.record.model_dump_json()
 
@@ -121,8 +121,6 @@ class RankSession(LearnerSession):
         self._local.follow_decay(self.view, self.record)
 
     def ends_loop(self) -> bool:
-        if self._local.is_started:
-            self._local.parts.run_progress.is_loop_going |= not self.view.budget_reached
         return self.view.budget_reached
 
     def await_peers(self) -> None:
@@ -145,7 +143,7 @@ class RankSession(LearnerSession):
         self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
     ) -> None:
         self._check_active()
-        vars(self.view)["is_awaiting_shards"] = True  # until the next call brings the leader's value
+        self.view.is_awaiting_shards = True  # until the next call brings the leader's value
         if self._group.calls.channel.is_leader:
             self._local.request_shards(num_wanted, returned, total, groups)
 

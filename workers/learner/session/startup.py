@@ -19,7 +19,6 @@ from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run.features import AUTO_INTERVAL
 from isles.proto.run.manifest import summarize_roles
-from isles.proto.run.record import Budget, RunRecord
 from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.learner.checkpoint import (
     Checkpoint,
@@ -63,9 +62,6 @@ from isles.workers.learner.telemetry import Reporter
 from isles.workers.learner.tensors.inspection import check_optimizer
 from isles.workers.learner.tensors.local_tensors import check_patterns
 from isles.workers.learner.tensors.names import entry_names
-
-WantedBudget = Callable[[Budget, RunRecord], Budget]
-"""Maps a learner's own budget and the run that it has joined to the budget that this run would need."""
 
 
 def lock_identity(options: Options, should_stop: Callable[[], bool]) -> IdentityLock:
@@ -144,7 +140,7 @@ class Startup:
         places.announce(privacy.open(places), self._name, self.progress_log)
         self._hello = self._hello.changed(privacy=privacy.report())
 
-    def join(self, wanted_budget: WantedBudget, should_stop: Callable[[], bool]) -> Components:
+    def join(self, should_stop: Callable[[], bool]) -> Components:
         """Join or start the run, and build the components. `should_stop` ends their waits during training."""
         options, access, folder = self._options, self._access, self._folder
         if folder is not None:
@@ -184,7 +180,7 @@ class Startup:
                 progress_log=self.progress_log,
             ).join()
             declare(DataUse.PRIVATE if options.has_private_data(self._joined.record) else DataUse.SHARED)
-            self._check_settings(wanted_budget)
+            self._check_settings()
             self._report_script()
             return self._build(should_stop)
         except BaseException:
@@ -237,7 +233,7 @@ class Startup:
             lambda address, seconds: log.warning("way.changed", address=address, silent_seconds=round(seconds, 1)),
         )
 
-    def _check_settings(self, wanted_budget: WantedBudget) -> None:
+    def _check_settings(self) -> None:
         """Compare this learner's timeouts, script, data and budget with those of the run."""
         options, record = self._options, self._joined.record
         times = {
@@ -250,7 +246,9 @@ class Startup:
         if not options.has_private_data(record):
             check_corpus(record, options.corpus_digest)
         if options.new_run is not None:
-            warn_if_ignored(wanted_budget(options.new_run.budget, record), record, options.route.broker, self.log)
+            warn_if_ignored(
+                options.wanted_budget(options.new_run.budget, record), record, options.route.broker, self.log
+            )
 
     def _report_script(self) -> None:
         """Describe a script. This cannot be part of HELLO, since only the run's record shows that it is private."""

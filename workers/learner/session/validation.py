@@ -61,6 +61,7 @@ class SiteValidation:
             self._executor.check_model()
             self._versions = self._executor.deltas.swap_in()
         self._comm_thread.is_validating = True
+        self._options.has_validated = not self._options.private_data
 
     def end(self) -> None:
         """Note that the validation is over, whether or not it succeeded."""

@@ -14,8 +14,8 @@ from isles.proto.messages import ShardGroup
 from isles.proto.observability.data_metrics import SOURCE_METRIC, WAIT_METRIC
 from isles.proto.observability.logs import Logger
 from isles.proto.run.record import Budget
-from isles.workers.learner import Learner
-from isles.workers.learner.leases import STEPS_AHEAD, ShardLeases
+from isles.workers.learner.data.leases import STEPS_AHEAD, ShardLeases
+from isles.workers.learner.engine import Engine
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.sampler import ExampleSampler
 from isles.workers.sampling.shards import NUM_SHARDS
@@ -47,15 +47,15 @@ class SupplyOptions:
         return self.settings.gradient_accumulation * self.ranks.size
 
 
-def make_supply(learner: Learner, stream: DataStream, options: SupplyOptions) -> Supply:
+def make_supply(engine: Engine, stream: DataStream, options: SupplyOptions) -> Supply:
     """Choose the supply that fits a stream's reading order."""
     if options.is_private:
-        return PrivateSupply(learner, stream, options)
+        return PrivateSupply(engine, stream, options)
     if isinstance(stream, ExampleSampler):
-        return SamplerSupply(learner, stream, options)
+        return SamplerSupply(engine, stream, options)
     if isinstance(stream, MixedStream):
-        return MixtureSupply(learner, stream, options)
-    return StreamSupply(learner, stream, options)
+        return MixtureSupply(engine, stream, options)
+    return StreamSupply(engine, stream, options)
 
 
 class Supply(ABC):
@@ -95,14 +95,14 @@ class Supply(ABC):
 class PrivateSupply(Supply):
     """Supplies all of a worker's own data, without leases or cursors at the broker."""
 
-    def __init__(self, learner: Learner, stream: DataStream, options: SupplyOptions) -> None:
-        self._learner = learner
+    def __init__(self, engine: Engine, stream: DataStream, options: SupplyOptions) -> None:
+        self._engine = engine
         self._stream = stream
         self._step_batches = options.step_batches
 
     def start(self) -> None:
         """Resume at the step count of the learner's checkpoint."""
-        self._stream.seek(self._learner.num_steps * self._step_batches)
+        self._stream.seek(self._engine.view.num_steps * self._step_batches)
 
     def prepare_step(self, now: float) -> bool:
         return True
@@ -128,8 +128,8 @@ class SamplerSupply(Supply):
 
     _stream: ExampleSampler
 
-    def __init__(self, learner: Learner, sampler: ExampleSampler, options: SupplyOptions) -> None:
-        self._learner = learner
+    def __init__(self, engine: Engine, sampler: ExampleSampler, options: SupplyOptions) -> None:
+        self._engine = engine
         self._stream = sampler
         self._is_deterministic = options.is_deterministic
         self._step_batches = options.step_batches
@@ -142,13 +142,13 @@ class SamplerSupply(Supply):
         self._num_needed = min(needed, sampler.num_shards)
         num_held_max = min(options.settings.num_shards, NUM_SHARDS) * sampler.num_shards // NUM_SHARDS
         self.leases = ShardLeases(
-            learner,
+            engine,
             sampler,
             total=sampler.num_shards,
             pass_length=sampler.slots_per_pass,
             num_spare_max=max(0, num_held_max - self._num_needed),
         )
-        self.leases.limit_epochs(options.epochs, options.budget or learner.record.budget)
+        self.leases.limit_epochs(options.epochs, options.budget or engine.record.budget)
 
     def prepare_step(self, now: float) -> bool:
         leases = self.leases
@@ -159,9 +159,9 @@ class SamplerSupply(Supply):
         if leases.is_asking and self._is_deterministic and not leases.is_repeating:
             return False
         leases.check_for_lost_work()
-        if leases.is_repeating or not self._learner.is_connected:
+        if leases.is_repeating or not self._engine.view.is_connected:
             if not num_unread:
-                self._stream.seek(self._unleased_offset + self._learner.num_steps * self._step_batches)
+                self._stream.seek(self._unleased_offset + self._engine.view.num_steps * self._step_batches)
             return True
         if leases.is_asking and num_unread < self._step_examples:
             leases.note_wait()
@@ -174,9 +174,9 @@ class MixtureSupply(Supply):
 
     _stream: MixedStream
 
-    def __init__(self, learner: Learner, stream: MixedStream, options: SupplyOptions) -> None:
-        self.leases = ShardLeases(learner, stream, total=stream.num_shards)
-        self._learner = learner
+    def __init__(self, engine: Engine, stream: MixedStream, options: SupplyOptions) -> None:
+        self.leases = ShardLeases(engine, stream, total=stream.num_shards)
+        self._engine = engine
         self._stream = stream
         self._name = options.name
         self._logger = options.logger
@@ -219,7 +219,7 @@ class MixtureSupply(Supply):
         return is_ready
 
     def _advance(self, now: float) -> bool:
-        stream, leases, is_connected = self._stream, self.leases, self._learner.is_connected
+        stream, leases, is_connected = self._stream, self.leases, self._engine.view.is_connected
         stream.collect()
         if self._is_deterministic and stream.is_loading:
             return False  # no decision may depend on which block arrives first
@@ -230,7 +230,7 @@ class MixtureSupply(Supply):
         if is_connected:
             stream.drop_unleased()
         else:
-            stream.read_unleased(f"{self._name} {self._learner.num_steps}", self._step_examples)
+            stream.read_unleased(f"{self._name} {self._engine.view.num_steps}", self._step_examples)
         stream.prefetch(STEPS_AHEAD * self._step_examples)
         if self._is_deterministic and stream.is_loading:
             return False
@@ -259,7 +259,7 @@ class MixtureSupply(Supply):
 
     def _share_shards(self) -> None:
         """Follow the number of learners. A deterministic run has one, and must not depend on when others are seen."""
-        if self._is_deterministic or (workload := self._learner.workload) is None:
+        if self._is_deterministic or (workload := self._engine.view.workload) is None:
             return
         self._stream.share_among(1 + workload.num_peers)
         for key, text in self._stream.few_parts_warnings().items():
@@ -275,8 +275,8 @@ def _count_in(group: ShardGroup, shards: Iterable[int]) -> int:
 class StreamSupply(Supply):
     """Supplies any other stream. It has no epochs, and reads finished shards again until others arrive."""
 
-    def __init__(self, learner: Learner, stream: DataStream, options: SupplyOptions) -> None:
-        self.leases = ShardLeases(learner, stream, rereads=True)
+    def __init__(self, engine: Engine, stream: DataStream, options: SupplyOptions) -> None:
+        self.leases = ShardLeases(engine, stream, rereads=True)
         self._stream = stream
         self._settings = options.settings
         self._name = options.name

@@ -1,4 +1,4 @@
-"""The training loop of `isles worker`. It uses only the public API of `Learner`, as a custom loop would.
+"""The training loop of `isles worker`.
 
     learning rate from the run's progress -> batch -> loss -> backward -> clip -> inner step -> learner.step -> pace
 
@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
 
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.observability.logs import Logger
@@ -26,8 +26,8 @@ from isles.proto.run.features import STEP_SCALING
 from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner import Learner
-from isles.workers.learner.leases import PeerStallWatch
-from isles.workers.learner.session.last_work import await_last_work
+from isles.workers.learner.budget import BudgetDriver
+from isles.workers.learner.rates.schedulers import set_value
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.stream import as_stream
 from isles.workers.trainer.optim.lr_schedule import rate_in_run
@@ -130,7 +130,8 @@ class Trainer:
             epochs=settings.epochs,
             budget=settings.budget,
         )
-        self._supply = make_supply(learner, self._stream, options)
+        self._supply = make_supply(learner.engine, self._stream, options)
+        self._budget = BudgetDriver(learner.engine, on_stall=self._supply.repeat_data)
         self._inner_step = inner_step or InnerStep(task, model, optimizer, settings.worker)
         self._validator = validator
         self._logged_at = self._clock.now()
@@ -185,37 +186,16 @@ class Trainer:
 
     def _await_work(self) -> bool:
         """Wait until a step is needed and has data (True), or training is over (False)."""
-        learner, supply = self._learner, self._supply
-        stall = PeerStallWatch(learner)
-
-        def is_over() -> bool:
-            return self._should_stop() or learner.is_finished
-
-        def replace_hung_peers(now: float) -> None:
-            if stall.is_stalled(now):
-                learner.ignore_peers()
-                supply.repeat_data()
-
-        while not is_over():
-            if not learner.budget_reached:
-                if supply.prepare_step(self._shared_now()):
-                    return True
-                replace_hung_peers(self._shared_now())
-                if supply.expects_data:
-                    self._pause()
-                else:
-                    learner.flush(SLICE_SECONDS)
-            elif not await_last_work(
-                learner,
-                learner.flush,
-                is_over=is_over,
-                read_time=self._shared_now,
-                timeout_seconds=self._settings.drain_timeout_seconds,
-                replace_hung_peers=replace_hung_peers,
-            ):
-                learner.drain(timeout_seconds=None if learner.is_connected else 0.0)  # an upload may be under way
-                self._validator = None  # the learner has left
-                break
+        budget, supply = self._budget, self._supply
+        while not self._should_stop() and budget.needs_step():
+            if supply.prepare_step(self._shared_now()):
+                return True
+            budget.idle(is_flushed=not supply.expects_data)
+            if supply.expects_data:
+                self._pause()
+        if budget.has_timed_out:
+            budget.drain()
+            self._validator = None  # the learner has left
         return False
 
     def _shared_now(self) -> float:
@@ -242,10 +222,7 @@ class Trainer:
         for group, share in zip(self._optimizer.param_groups, self._rate_fractions, strict=True):
             if STEP_SCALING in self._learner.record.features:  # declare the peak, as torch's schedulers do
                 group["initial_lr"] = float(self._first_peak * share)
-            if isinstance(group.get("lr"), Tensor):
-                group["lr"].fill_(rate * share)
-            else:
-                group["lr"] = rate * share
+            set_value(group, "lr", rate * share)
         return rate
 
     def _take_inner_step(self, batches: list[Any], num_own: int) -> InnerStepResult:

@@ -37,7 +37,6 @@ from isles.workers.learner.optimizers.inner import single_optimizer
 from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.session.trial import is_trial
 from isles.workers.learner.settings import Precision, WorkerSettings
-from isles.workers.learner.sync.short_run import StepCount
 from isles.workers.sampling.stream import DataStream, as_stream
 from isles.workers.trainer.models.overflow import Fp16OverflowError
 from isles.workers.trainer.tasks.base import BaseTask
@@ -138,36 +137,6 @@ def _share_identity(
     return held[0] if held else IdentityLock(name, settings.checkpoint_dir and settings.checkpoint_dir / subfolder)
 
 
-class _TaskLearner(Learner):
-    """The learner of a task, which unlike a script can count its data in tokens."""
-
-    _is_own_loop = False
-
-    def _await_peers(self) -> None:
-        """Do nothing: the trainer calls `await_last_work` between its steps."""
-
-    def declare_epoch(self, tokens_per_epoch: int, epochs: float | None) -> None:
-        """State this site's size and a new run's epochs before the join, so that the broker can add up the sites."""
-        options = self._options
-        assert options.new_run is not None
-        options.hello = options.hello.changed(tokens_per_epoch=tokens_per_epoch)
-        options.new_run = replace(options.new_run, tokens_per_epoch=tokens_per_epoch, epochs=epochs)
-
-    def declare_data(self, task: BaseTask) -> None:
-        """State before the join what a new run counts, and the size of an epoch, so that it validates in each."""
-        options = self._options
-        assert options.new_run is not None
-        options.new_run = replace(options.new_run, stretch_tokens=shared_tokens(task), token_unit=token_unit(task))
-
-    def declare_store(self, store: str) -> None:
-        """Name the store whose run record the task was built from, so that any other refuses the join."""
-        self._options.hello = self._options.hello.changed(store=store)
-
-    def declare_steps(self, planned: StepCount) -> None:
-        """State the size of a step before the join, so that a warning about a short run can name flags."""
-        self._options.planned_steps = planned
-
-
 _Outcome = Literal["done", "unfinished", "another run"]
 
 
@@ -262,7 +231,7 @@ class _Worker:
         for text in inner_step.notes:
             self.logger.info("model.prepared", text=text)
         with (
-            self._make_learner(record, task, model.module, optimizer, sync, budget) as learner,
+            closing(self._join(record, task, model.module, optimizer, sync, budget)) as learner,
             closing(self._reorder(task, learner, batches, data_seed)) as batches,
         ):
             found = learner.record
@@ -407,7 +376,7 @@ class _Worker:
         batches_at_once = self.settings.gradient_accumulation * self.ranks.size
         return batch_size * batches_at_once if isinstance(batch_size, int) else None
 
-    def _make_learner(
+    def _join(
         self,
         record: RunRecord | None,
         task: BaseTask,
@@ -417,7 +386,7 @@ class _Worker:
         budget: Budget,
     ) -> Learner:
         run = self.config.section("run", RunSettings)
-        learner = _TaskLearner(
+        learner = Learner(
             model,
             optimizer,
             process_group=torch.distributed.group.WORLD if self.ranks.size > 1 else None,
@@ -445,11 +414,16 @@ class _Worker:
             should_stop=self.should_stop.is_set,
             log=self.logger,
         )
-        if task.private_data:
-            learner.declare_epoch(site_tokens(task), plan_epochs(self.config, task))
-        learner.declare_store(self.next_run.store)
-        learner.declare_data(task)
-        learner.declare_steps(plan_steps(self.config, task, budget, self.ranks.size, record))
+        options = learner.engine.options
+        assert options.new_run is not None
+        options.new_run = replace(options.new_run, stretch_tokens=shared_tokens(task), token_unit=token_unit(task))
+        options.hello = options.hello.changed(store=self.next_run.store)  # whose record the task was built from
+        options.planned_steps = plan_steps(self.config, task, budget, self.ranks.size, record)
+        if task.private_data:  # the broker adds up the sites
+            tokens, epochs = site_tokens(task), plan_epochs(self.config, task)
+            options.hello = options.hello.changed(tokens_per_epoch=tokens)
+            options.new_run = replace(options.new_run, tokens_per_epoch=tokens, epochs=epochs)
+        learner.engine.start()
         return learner
 
 

@@ -3,7 +3,7 @@
 import datasets
 import pytest
 
-from isles.workers.integrations.stream_files import DividedStream
+from isles.workers.learner.data.stream_files import DividedStream
 from support.stream_operations import pack
 
 pytestmark = pytest.mark.filterwarnings("ignore:::datasets.*")

@@ -85,7 +85,7 @@ def make(tmp_path: Path, env: SetEnv) -> Iterator[Make]:
 )
 def test_the_route_combines_arguments_and_variables(env: SetEnv, variables: Any, arguments: Any, route: Route) -> None:
     env(**variables)
-    assert make_learner(**arguments)._options.route == route
+    assert make_learner(**arguments).engine.options.route == route
 
 
 def test_variables_supply_name_region_budget_and_folder(env: SetEnv, make: Make, tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_variables_supply_name_region_budget_and_folder(env: SetEnv, make: Make,
     learner = make()
     assert not (tmp_path / "eu-0").exists()
     with learner:
-        assert (learner.name, learner._options.hello.region, learner.record.budget) == (
+        assert (learner.name, learner.engine.options.hello.region, learner.record.budget) == (
             "eu-0",
             "eu",
             Budget(tokens=10**7),
@@ -121,7 +121,7 @@ def test_budget_and_folder_are_none_if_unset_or_explicitly_none(env: SetEnv, tmp
     unset = make_learner()
     env(RUN__TOKENS="10M", WORKER__CHECKPOINT_DIR=tmp_path)
     for learner in (unset, make_learner(budget=None, checkpoint_dir=None)):
-        assert (learner._options.new_run, learner._options.checkpoint_dir) == (None, None)
+        assert (learner.engine.options.new_run, learner.engine.options.checkpoint_dir) == (None, None)
 
 
 @pytest.mark.parametrize("name", ["WORKER__BROKER", "WORKER__ID", "WORKER__REGION", "RUN__TOKENS"])

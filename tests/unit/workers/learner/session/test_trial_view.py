@@ -5,17 +5,14 @@ import torch
 from isles import Budget, Learner
 from isles.proto.messages import ShardGroup
 from isles.workers.learner.session.trial_report import NO_BARRIER, TRIAL_VARIABLE
-from isles.workers.learner.session.view import unpack_view
 
 
-def test_a_trial_has_every_property_of_the_view_and_leases_the_least_read_shards(monkeypatch):
+def test_a_trial_leases_the_least_read_shards(monkeypatch):
     monkeypatch.setenv(TRIAL_VARIABLE, NO_BARRIER)
     model = torch.nn.Linear(2, 2)
     learner = Learner(model, torch.optim.SGD(model.parameters(), lr=0.1), budget=Budget(tokens=100))
     learner.start()
     try:
-        view = learner._session.view
-        assert vars(view).keys() == vars(unpack_view([None] * len(vars(view)))).keys()
         learner.request_shards(2, total=3)
         learner.request_shards(3, {0: 5}, total=3)
         assert learner.shards == {0: 5, 1: 0, 2: 0}

@@ -3,7 +3,8 @@
 from unittest.mock import MagicMock
 
 from isles.proto.run.record import Budget
-from isles.workers.learner.session.view import View, pack_view, unpack_view
+from isles.workers.learner.session.live_view import LiveView, pack_view, unpack_view
+from isles.workers.learner.view import View
 
 NO_VALIDATIONS = {"comm_thread.watch.state": None}
 
@@ -11,7 +12,7 @@ NO_VALIDATIONS = {"comm_thread.watch.state": None}
 class RaisedMeanwhile:
     """A run whose budget is doubled once its progress has been read."""
 
-    work_done = 10
+    work_done, workload = 10, None
 
     def __init__(self):
         self.record = MagicMock(run="main", budget=Budget(tokens=10))
@@ -30,7 +31,11 @@ class RaisedMeanwhile:
         return self.merged_progress >= 1
 
 
+def test_a_worker_in_a_run_computes_every_field():
+    assert View.__dataclass_fields__.keys() <= vars(LiveView).keys()
+
+
 def test_all_properties_follow_a_budget_that_is_raised_while_they_are_read(monkeypatch):
-    monkeypatch.setattr("isles.workers.learner.session.view.SavedState", MagicMock())
-    copy = unpack_view(pack_view(View(MagicMock(run_progress=RaisedMeanwhile(), **NO_VALIDATIONS))))
+    monkeypatch.setattr("isles.workers.learner.session.live_view.SavedState", MagicMock())
+    copy = unpack_view(pack_view(LiveView(MagicMock(run_progress=RaisedMeanwhile(), **NO_VALIDATIONS))))
     assert (copy.budget["tokens"], copy.progress, copy.budget_reached) == (20, 0.5, False)

@@ -26,7 +26,7 @@ from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.comm.next_run import NextRun
 from isles.workers.learner.identity import IdentityLock, learner_seed
-from isles.workers.learner.leases import STALL_SECONDS, PeerStallWatch
+from isles.workers.learner.session.last_work import STALL_SECONDS, PeerStallWatch
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.shards import ShardPlan, ShardReader
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
@@ -46,8 +46,10 @@ class FakeLearner:
     workload = None
     is_connected = True
     seconds_waited = 0.0
+    stop_requested = False
 
     def __init__(self, num_steps_max: int = 10, num_unmerged: int = 0) -> None:
+        self.engine = self.view = self
         self.record = record()
         self.has_shards = True
         self.num_unmerged = num_unmerged
@@ -97,6 +99,9 @@ class FakeLearner:
 
     def drain(self, timeout_seconds):
         return False
+
+    def now(self):
+        return self.clock.now()
 
     def ignore_peers(self):
         self.num_unmerged = 0
@@ -163,7 +168,7 @@ class Harness:
         self.clock = self.learner.clock = ManualClock()
         self.logger = ListLogger()
         self.is_stopped = False
-        self.settings = WorkerSettings.model_validate({"num_shards": 2, **settings})
+        self.settings = self.learner.options = WorkerSettings.model_validate({"num_shards": 2, **settings})
         self.is_deterministic = is_deterministic
         self.trainer = self.make_trainer(FakeBatches())
 
@@ -212,8 +217,8 @@ def test_a_slow_peer_is_awaited_past_the_drain_timeout_and_a_hung_one_is_replace
 def test_a_peer_that_waits_for_a_very_slow_round_is_not_replaced():
     harness = Harness(FakeLearner(num_unmerged=3), drain_timeout_seconds=7.0)
     harness.learner.workload = Workload(num_training=1, num_waiting=1)
-    stall = PeerStallWatch(harness.learner)
-    assert not any(stall.is_stalled(now) for now in (0, 2 * STALL_SECONDS))
+    stall = PeerStallWatch()
+    assert not any(stall.is_stalled(harness.learner, now) for now in (0, 2 * STALL_SECONDS))
 
 
 def test_a_stop_request_ends_training_after_the_current_step() -> None:

@@ -1,0 +1,88 @@
+"""The last pass changes no weights, and workers take turns to save."""
+
+# ruff: noqa: TID251 - scripts call torch.save
+
+import copy
+
+import pytest
+import torch
+from filelock import FileLock, Timeout
+from torch import nn
+
+from isles.workers.learner.loop.last_pass import unchanged
+from isles.workers.learner.loop.save_turns import SaveTurns
+
+
+class Counting(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(2, 4), nn.BatchNorm1d(4))
+        self.register_buffer("total", torch.zeros(()))
+
+    def forward(self, inputs):
+        self.total = self.total + 1
+        return super().forward(inputs)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.LBFGS])
+def test_a_save_in_the_last_pass_holds_the_weights_from_before(kind):
+    model = Counting()
+    optimizer, before = kind(model.parameters(), lr=0.1), copy.deepcopy(model.state_dict())
+
+    def closure():
+        loss = model(torch.randn(8, 2))[0].sum()
+        loss.backward()
+        return loss
+
+    with unchanged(model, [optimizer]):
+        closure()
+        torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+        optimizer.step(closure)
+        saved = copy.deepcopy(model)
+    torch.testing.assert_close(saved.state_dict(), before, rtol=0, atol=0)
+    assert not saved._forward_hooks
+    optimizer.step(closure)
+    assert not torch.equal(model[0].weight, before["0.weight"])
+
+
+class Sign(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self):
+        for one in self.param_groups[0]["params"]:
+            one.sub_(one.grad.sign())
+
+
+@pytest.mark.long
+def test_the_last_pass_changes_nothing_if_it_is_compiled_without_graph_breaks():
+    model = nn.Sequential(nn.Linear(2, 4), nn.BatchNorm1d(4))
+    step = torch.compile((optimizer := Sign(model.parameters(), {})).step, backend="aot_eager", fullgraph=True)
+    model.compile(backend="aot_eager", fullgraph=True)
+
+    def train():
+        model(torch.randn(8, 2))[0].sum().backward()
+        step()
+
+    train()
+    before = copy.deepcopy(model.state_dict())
+    with unchanged(model, [optimizer]):
+        train()
+        torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+    train()
+    assert not torch.equal(model[0].weight, before["0.weight"])
+
+
+@pytest.mark.parametrize("save", [lambda _: torch.save(1, "one.pt"), nn.Module.state_dict], ids=["save", "state_dict"])
+def test_a_turn_lasts_from_the_first_save_to_its_end(tmp_path, monkeypatch, save):
+    monkeypatch.chdir(tmp_path)
+    model, original = nn.Sequential(Counting()), torch.save
+    turns, of_another = SaveTurns(model, "store"), FileLock(tmp_path / ".isles-store.lock", timeout=0)
+    turns.begin()
+    with of_another:
+        model(torch.randn(2, 2))
+    save(model)
+    with pytest.raises(Timeout):
+        of_another.acquire()
+    turns.end()
+    assert not list(tmp_path.glob("*.lock"))
+    with of_another:
+        save(model)
+    assert torch.save is original

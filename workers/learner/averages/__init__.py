@@ -1,0 +1,1 @@
+"""Keep a script's average of the weights as one machine would have it."""

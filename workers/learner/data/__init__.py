@@ -1,0 +1,1 @@
+"""Divide a data set or a stream among the workers, by shards that the broker leases."""

@@ -1,0 +1,284 @@
+"""The base of both loops of `Learner`: join, count each pass, set the rates, and end on the final weights.
+
+Everything is collective, except the properties.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from typing import Any, Final, Protocol
+
+from isles.proto.errors import ScriptError, UnreachableError, UsageError
+from isles.proto.run.record import Scalar
+from isles.workers.learner.budget import BudgetDriver
+from isles.workers.learner.checks.rate_watch import RateWatch
+from isles.workers.learner.engine import Engine
+from isles.workers.learner.loop.abandonment import is_unwinding
+from isles.workers.learner.loop.last_pass import unchanged, undone_steps
+from isles.workers.learner.loop.length import Length
+from isles.workers.learner.loop.passes import Passes
+from isles.workers.learner.loop.save_turns import SaveTurns
+from isles.workers.learner.loop.script_loader import ScriptLoader
+from isles.workers.learner.loop.step_numbers import StepNumbers
+from isles.workers.learner.rates.called_schedulers import Place
+from isles.workers.learner.script import ScriptDriver
+
+UNSTEPPED_PASSES_MAX: Final = 10_000
+"""Passes in a row without an optimizer step, after which the loop is taken to step another optimizer."""
+
+
+class Stepper(Protocol):
+    """The learner, or a reader of leased data that adds its cursors."""
+
+    def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None: ...
+
+
+class RunLoop(ABC):
+    """The base of both loops. The constructor joins the run.
+
+    Args:
+        script: The driver of a worker that has not started.
+        length: The script's range.
+        settings: Further task settings of a new run.
+    """
+
+    def __init__(self, script: ScriptDriver, length: Length, settings: Mapping[str, Scalar]) -> None:
+        engine, options = script.engine, script.engine.options
+        engine.check_not_started(f"learner.{length.kind} joins the run itself, so remove `with` or `start()`.")
+        if options.privacy is not None:
+            raise UsageError(f"learner.{length.kind} does not support privacy=. Call learner.step in your own loop.")
+        self.engine, self.own_numbers = engine, length.numbers
+        self.is_over = self.holds_final = self.is_in_last_pass = False
+        self.metrics: dict[str, Any] = {}
+        """From `Learner.report`, for the next step."""
+        self.stepper: Stepper = engine
+        self.numbers: StepNumbers
+        self.passes, self.stated_accumulation = Passes(()), 0
+        self.rates = script.rates
+        self._script, self._budget, self._pid = script, BudgetDriver(engine), os.getpid()
+        self._unreported = 0
+        """The work since the last step."""
+        self._has_unreported = self._has_begun = False
+        self._progress: tuple[object, float] = None, 0.0
+        """The highest of the passes' numbers as a progress, and the `unit` in which it holds."""
+        self._guards = ExitStack()
+        new_run = replace(options.unsized_run, task_settings={**options.unsized_run.task_settings, **settings})
+        options.new_run = length.for_new_run(new_run, None if options.new_run is None else options.new_run.budget)
+        script.start(has_passes=True)
+        with engine.closing_on_error():
+            self.length = length.in_run(engine.record)
+            is_hand_set = self.rates.is_hand_set
+            self._watch = RateWatch(options.optimizers[0], script.schedulers.has_plateau) if is_hand_set else None
+            self._turns = SaveTurns(options.model, engine.parts.store) if engine.is_leader else None
+        engine.resources.callback(self._close)
+
+    def count_in(self, stride: int, scale: float = 1.0) -> None:
+        """Set the unit of the passes' numbers. See `StepNumbers`."""
+        self.numbers = StepNumbers(self.engine, stride, scale, self.rates.share, self._compare_rates)
+
+    @property
+    def progress(self) -> float:
+        """See `Learner.progress`. It jumps with the numbers, so that a rate that follows it passes `RateWatch`."""
+        unit, progress = self._progress
+        return self.engine.view.progress if self.is_over or unit is None else progress
+
+    # ------------------------------------------------------------------------------------------------------- iteration
+
+    def __len__(self) -> int:
+        return len(self.own_numbers)
+
+    def __iter__(self) -> Iterator[int]:
+        if self._has_begun:
+            raise UsageError(f"learner.{self.length.kind} can be iterated only once. Put all training into one loop.")
+        self._has_begun = True
+        atexit.register(self.engine.close)
+        self.passes = Passes(self.engine.options.optimizers, self.stated_accumulation)
+        self.rates.begin_passes()
+        return self._guarded()
+
+    def _guarded(self) -> Iterator[int]:
+        numbers = self._iterate()
+        try:
+            for number in numbers:  # noqa: UP028 - `yield from` would close it before this can tell why
+                yield number
+        except GeneratorExit:
+            if os.getpid() != self._pid:
+                raise
+            if is_unwinding():
+                self.engine.close()
+            elif not self.is_over:
+                self._break()
+            raise
+        except BaseException:
+            self.engine.close()
+            raise
+
+    @abstractmethod
+    def _iterate(self) -> Iterator[int]:
+        """Yield the script's numbers."""
+
+    @abstractmethod
+    def _end_open_pass(self) -> None:
+        """Count the pass that the script has left with `break`, if it has taken its optimizer step."""
+
+    @property
+    @abstractmethod
+    def step_number(self) -> int:
+        """See `Learner.step_number`."""
+
+    # ---------------------------------------------------------------------------------------------------------- passes
+
+    def begin_pass(self, place: Place | None) -> None:
+        """Set the rates of the next pass. Without schedulers that the script calls, it needs no `place`."""
+        self.end_turn()
+        self.passes.begin()
+        self.rates.begin_pass(place)
+        unit, before = self._progress
+        progress = self.engine.record.schedule_position(self.numbers.progress)
+        self._progress = self.unit, max(progress, before if unit == self.unit else 0.0)
+
+    @property
+    def unit(self) -> object:
+        """See `Place.unit`."""
+        record = self.engine.record
+        return self.passes.accumulation, record.budget.amount, len(record.rollbacks)
+
+    def end_pass(self, number: int, work: int) -> None:
+        """Count a pass with the work of all ranks, and synchronise if it has ended an optimizer step."""
+        engine = self.engine
+        self.add_work(work)
+        if has_stepped := self.passes.end():
+            self.rates.end_step()
+            if self._watch is not None and not self.rates.is_cooling:
+                self._watch.end_step(number)
+        elif self.passes.num_unstepped >= UNSTEPPED_PASSES_MAX:
+            raise _no_step_error()
+        if has_stepped or self.passes.is_overdue:
+            self.report_work()
+        else:
+            engine.poll()
+            engine.exit_if_signalled()
+
+    def add_work(self, work: int) -> None:
+        self._unreported += work
+        self._has_unreported = True
+
+    def report_work(self) -> None:
+        """Take a step of the learner with the work since the last one, if there is any."""
+        if not self._has_unreported:
+            return
+        work, metrics = self._unreported, self.metrics
+        self._unreported, self._has_unreported, self.metrics = 0, False, {}
+        try:
+            self.stepper.step(0 if self.engine.data_rank else work, metrics=metrics or None)
+        finally:
+            self.passes.has_stepped = False
+
+    def end_batches(self) -> None:
+        """Begin code that every worker runs, such as that between two epochs."""
+        for scheduler in self.rates.called:
+            scheduler.end_batches()
+        if self._watch is not None:
+            self._watch.end_epoch()
+        if self._turns is not None:
+            self._turns.begin()
+
+    def end_epoch(self) -> None:
+        """End the code of an epoch, after which others follow."""
+        for scheduler in self.rates.called:
+            scheduler.end_epoch()
+        self._script.schedulers.after_epoch()
+
+    def end_turn(self) -> None:
+        """Let the other workers save. After the run's end, the turn lasts until the learner closes."""
+        if self._turns is not None and not self.is_over:
+            self._turns.end()
+
+    def _compare_rates(self, own: float | None, peer: float) -> None:
+        if not self.rates.adopt(own, peer) and self._watch is not None and own is not None:
+            self._watch.compare(own, peer, self.engine.view.work_done / self.engine.record.budget.amount)
+
+    # --------------------------------------------------------------------------------------------------------- the end
+
+    def needs_work(self) -> bool:
+        """Return whether the run needs another pass. If not, leave it, with the final weights unless it was stopped."""
+        engine = self.engine
+        if self.is_over:
+            return False
+        if self._budget.needs_step():
+            return True
+        self._leave()
+        if not (self.holds_final or engine.stop_requested):
+            raise UnreachableError(
+                f"Worker {engine.view.name} did not receive the run's final weights, so its loop cannot end. Check "
+                "that the broker and the outer run, and start the script again."
+            )
+        return False
+
+    def idle(self) -> bool:
+        """Submit the work and wait a moment, while the others have all that is left. Return whether some is lost."""
+        engine = self.engine
+        self.report_work()
+        is_stalled = self._budget.idle()
+        if (workload := engine.view.workload) is None or engine.view.budget_reached:
+            return False
+        return is_stalled or not (workload.num_training or workload.tokens_own or workload.tokens_peers)
+
+    def last_pass(self) -> AbstractContextManager[None]:
+        """Keep the final weights in the model for a block."""
+        self.is_in_last_pass = True
+        options = self.engine.options
+        return unchanged(options.model, options.optimizers, are_steps_hidden=self.passes.are_steps_hidden)
+
+    def keep_final_weights(self) -> None:
+        """Undo optimizer steps until the loop ends, such as one for an epoch's leftover gradients."""
+        self._guards.enter_context(undone_steps(self.engine.options.optimizers))
+
+    def _break(self) -> None:
+        with self.engine.closing_on_error():
+            self._end_open_pass()
+            self.report_work()
+            self._leave()
+
+    def _leave(self) -> None:
+        self.is_over = True
+        self.holds_final = self._budget.leave("Other workers, or another start of this script, can finish the run.")
+        if self.engine.view.num_steps and not self.passes.has_ever_stepped and self.passes.is_overdue:
+            raise _no_step_error()
+        if self._turns is not None:
+            self._turns.begin()
+
+    def end_loop(self) -> None:
+        """Give the schedulers and the optimizers back to the script."""
+        self.is_in_last_pass = False
+        self._guards.close()
+        self.passes.close()
+        self.rates.end_passes()
+
+    def _close(self) -> None:
+        self.is_over = True
+        self.end_loop()
+        if self._turns is not None:
+            self._turns.end()
+        atexit.unregister(self.engine.close)
+
+
+def describe_site(engine: Engine, loader: ScriptLoader) -> None:
+    """Give private data the size of the shared loader, unless the script has stated one. Call it before the join."""
+    options, hello, num_ranks = engine.options, engine.options.hello, engine.data_world_size
+    if options.private_data and not loader.is_stream:
+        options.hello = hello.changed(
+            num_examples=hello.num_examples or loader.epoch_examples(num_ranks),
+            is_size_inferred=hello.is_size_inferred or not hello.num_examples,
+            batch_size=hello.batch_size or loader.batch_size * num_ranks,
+            tokens_per_epoch=loader.epoch_examples(num_ranks),
+        )
+
+
+def _no_step_error() -> ScriptError:
+    return ScriptError("The loop does not step the optimizer that Learner was given. Pass the one that trains.")

@@ -1,0 +1,149 @@
+"""Take numbers for a loop's passes from the broker's counter, a block at a time. Collective.
+
+Blocks are consecutive, so that a script can accumulate gradients by its step. They are short at the start, where a
+warm-up needs exact numbers, and at the end, where the other workers would wait for a long one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from isles.proto.messages import AskSteps, StepsGranted, Workload
+from isles.workers.learner.data.leased_batches import await_answer
+from isles.workers.learner.engine import Engine
+
+BLOCK_MIN: Final = 4
+BLOCK_MAX: Final = 256
+"""Passes in a block. It grows beyond the first number to hide the round trip, or to spare the broker."""
+DONE_SHARE_MAX: Final = 1 / 8
+RUN_SHARE_MAX: Final = 1 / 50
+"""Otherwise, all workers' blocks together span at most these shares of the work so far, and of the run."""
+REST_SHARE_MAX: Final = 1 / 4
+"""They never span more than this share of the remaining work."""
+
+
+class StepNumbers:
+    """One worker's blocks. A number is an amount of the run's work, times `scale`.
+
+    Args:
+        engine: A started worker.
+        stride: The numbers that one pass takes.
+        scale: Numbers for each unit of the budget. It is near 1, and makes up for the rounding of `stride`.
+        rate_share: Returns the field of `AskSteps`.
+        on_peer_rate: Called with this worker's `rate_share` at a request, and the other worker's in the answer.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        stride: int,
+        scale: float,
+        rate_share: Callable[[], float | None],
+        on_peer_rate: Callable[[float | None, float], None],
+    ) -> None:
+        self._engine, self._stride, self._scale = engine, stride, scale
+        self._rate_share, self._on_peer_rate = rate_share, on_peer_rate
+        self._block = range(0)
+        self._size, self._size_min = 0, BLOCK_MIN
+        self._asked: AskSteps | None = None
+        self._serial = self._block_serial = self._last = 0
+        self._is_answer_stale = self._goes_back = False
+        self._num_rollbacks = len(engine.record.rollbacks)
+        self._at_start = engine.view.work_done, engine.view.tokens
+
+    @property
+    def end(self) -> int:
+        """The end of the numbers that train. The run's last pass is not among them."""
+        return round(self._engine.record.budget.amount * self._scale) - self._stride
+
+    @property
+    def progress(self) -> float:
+        """The share of the budget that lies before the last number."""
+        return self._last / self._scale / self._engine.record.budget.amount
+
+    def take(self, accumulation: int) -> int | None:
+        """Return the next number, or None if all are given out. It waits for the broker, but not in an outage.
+
+        Args:
+            accumulation: The passes in one optimizer step.
+        """
+        if (num_rollbacks := len(self._engine.record.rollbacks)) != self._num_rollbacks:
+            self._num_rollbacks, self._block, self._is_answer_stale = num_rollbacks, range(0), True
+        while not (self._block and self._block[0] < self.end):  # a lowered budget may end it early
+            if self._asked is None:
+                self._ask(accumulation)
+            if (granted := self._await_block()) is None:
+                self._is_answer_stale = True
+                self._last = min(self.end - 1, max(self._last + self._stride, self._done))
+                return self._last
+            if self._adopt(granted) and not (self._block and self._block[0] < self.end):
+                return None
+        self._last, self._block = self._block[0], self._block[1:]
+        self._engine.note_unused_steps(self._block_serial, self._block)
+        if self._asked is None and len(self._block) <= self._size // 2:
+            self._ask(accumulation)
+        return self._last
+
+    def go_back(self) -> None:
+        """Have the numbers of lost work given out again."""
+        self._goes_back = True
+
+    @property
+    def _done(self) -> int:
+        return math.floor(self._engine.view.work_done * self._scale)
+
+    def _ask(self, accumulation: int) -> None:
+        engine, done = self._engine, self._done
+        workload, fragments = engine.view.workload or Workload(), engine.record.sync.num_fragments
+        self._size = self._next_size(done / self._stride, accumulation, 1 + workload.num_peers)
+        unmerged = self._scale * workload.tokens_peers / fragments  # of which `done` may count only a part
+        in_blocks = 2 * BLOCK_MAX * self._stride * (1 + workload.num_peers)
+        if self._goes_back:  # the last number is in the budget, so all that is missing may be its work
+            done = max(0, min(done, self.end - self._stride))
+        is_exact = self._goes_back or (engine.record.sync.is_deterministic and not self._serial)
+        self._serial += 1
+        self._asked = AskSteps(
+            serial=self._serial,
+            count=self._size * self._stride,
+            multiple=accumulation * self._stride,
+            done=done,
+            lead_max=0 if is_exact else math.ceil(unmerged + in_blocks + RUN_SHARE_MAX * self.end),
+            end=max(0, self.end),
+            rate_share=self._rate_share(),
+        )
+        self._is_answer_stale = self._goes_back = False
+        engine.request_steps(self._asked)
+
+    def _next_size(self, done: float, accumulation: int, num_workers: int) -> int:
+        """Return the passes of the next block, given those that the run has done."""
+        engine, total = self._engine, self.end / self._stride
+        own, run = engine.view.tokens - self._at_start[1], engine.view.work_done - self._at_start[0]
+        own_share = min(1.0, own / run) if own and run > 0 else 1 / num_workers
+        near = own_share * min(DONE_SHARE_MAX * done, RUN_SHARE_MAX * total)
+        size = min(max(2 * self._size, 2), max(self._size_min, near), BLOCK_MAX)
+        return max(1, int(min(max(size, 2 * accumulation), own_share * REST_SHARE_MAX * (total - done))))
+
+    def _await_block(self) -> StepsGranted | None:
+        engine = self._engine
+
+        def answer() -> StepsGranted | None:
+            serial, fields = engine.view.step_block or (0, {})
+            return StepsGranted(**fields) if serial == self._serial else None
+
+        if answer() is None:
+            if self._size >= self._size_min and engine.view.is_connected:
+                self._size_min = min(2 * self._size_min, BLOCK_MAX)
+            await_answer(engine, lambda: answer() is None)
+        return answer()
+
+    def _adopt(self, granted: StepsGranted) -> bool:
+        """Take an answer. Return False if it is from before an outage or a rollback."""
+        asked, self._asked = self._asked, None
+        assert asked is not None
+        self._block_serial = self._serial
+        self._block = range(0) if self._is_answer_stale else range(granted.first, granted.end, self._stride)
+        if granted.peer_rate_share is not None and self._block:
+            self._on_peer_rate(asked.rate_share, granted.peer_rate_share)
+        return not self._is_answer_stale

@@ -1,0 +1,1 @@
+"""Set a script's learning rates from the run's progress. Start at `driver.py`."""

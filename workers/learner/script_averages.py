@@ -1,0 +1,24 @@
+"""Connect a script's average to its engine, in any way of training."""
+
+from collections.abc import Callable
+
+from isles.workers.learner.averages.horizon import AverageHorizon
+from isles.workers.learner.averages.tensors import AverageTensors
+from isles.workers.learner.checks.undeclared_average import UndeclaredAverage
+from isles.workers.learner.engine import Engine
+
+
+def prepare_averages(engine: Engine, *, has_run_steps: bool) -> Callable[[], None]:
+    """Look at the average before the join replaces the model's weights. Call the result after the join."""
+    options = engine.options
+    if not isinstance(options.averages, AverageTensors):
+        check = UndeclaredAverage(options.model, options.optimizers, lambda: engine.view, has_run_steps=has_run_steps)
+        return lambda: options.checks.add(check) if engine.record.has_strict_checks else None
+    horizon = AverageHorizon(options.averages, lambda: engine.view)
+
+    def start() -> None:
+        horizon.start()
+        engine.before_step.append(horizon.after_step)
+        engine.on_final_weights.append(horizon.finish)
+
+    return start
