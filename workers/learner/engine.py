@@ -46,6 +46,8 @@ class Engine:
         """Called for each step, before it is counted."""
         self.after_sync: list[Callable[[], None]] = []
         """Called after each step and flush, when the view is new."""
+        self.before_best: list[Callable[[], None]] = []
+        """Called before a score is judged, after which the script may save."""
         self.on_final_weights: list[Callable[[], None]] = []
         self.hooks = ExitStack()
         """Closed when the last step is over."""
@@ -212,6 +214,14 @@ class Engine:
                 self.session.end_validation()
                 self._gate.is_validating = False
         self.session.report_validation(reading)
+
+    def is_best(self, score: SupportsFloat, *, greater_is_better: bool, metric: str) -> bool:
+        for call in self.before_best:
+            call()
+        return self.session.is_best(metric, float(score), greater_is_better=greater_is_better)
+
+    def finish(self) -> None:
+        self.session.finish()
 
     def poll(self) -> None:
         self.session.poll()

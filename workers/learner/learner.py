@@ -537,6 +537,33 @@ class Learner:
         """
         return self.engine.validation()
 
+    def is_best(self, score: SupportsFloat, *, greater_is_better: bool = False, metric: str = "score") -> bool:
+        """Return whether a score is the run's best so far, over all workers and restarts. Save the model if it is.
+
+        It replaces a variable such as `best_loss`, which would cover only one process. NaN is never the best. With
+        several ranks, call it on all of them; the leader's score counts.
+
+        Example:
+            With any metric:
+
+                if learner.is_best(accuracy, greater_is_better=True):
+                    torch.save(model.state_dict(), "best.pt")
+
+        Args:
+            score: A number, or a tensor with one element.
+            greater_is_better: Whether the highest score is the best, and not the lowest.
+            metric: A name, if the script keeps several best models.
+        """
+        return self.engine.is_best(score, greater_is_better=greater_is_better, metric=metric)
+
+    def finish(self) -> None:
+        """End the run for all workers, as `isles finish` does. Call it where the script stops early.
+
+        Every loop then ends on the run's final weights, also this one if it is left with `break`. With several ranks,
+        call it on all of them.
+        """
+        self.engine.finish()
+
     def request_shards(
         self,
         num_wanted: int,

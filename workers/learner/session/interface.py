@@ -80,6 +80,12 @@ class LearnerSession(Protocol):
     def report_validation(self, reading: Reading) -> None:
         """Report this rank's metrics of the validation that has ended."""
 
+    def is_best(self, metric: str, score: float, *, greater_is_better: bool) -> bool:
+        """See `Learner.is_best`."""
+
+    def finish(self) -> None:
+        """See `Learner.finish`."""
+
     def raise_failure(self) -> None:
         """Raise the error that has ended the connection, unless that would be known to one rank only."""
 
