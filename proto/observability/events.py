@@ -168,6 +168,8 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "broker.timed_out": ("learner", "address", "text"),
     "weights.not_final": ("learner", "text"),
     "model.described": ("num_parameters", "num_frozen", "num_tied", "num_averaged", "num_maximum", "num_skipped"),
+    "script.alone": ("text",),
+    "script.not_alone": ("text",),
     "learner.waiting": ("learner", "cause", "text"),
     "learner.rolled_back": ("learner", "text"),
     "learner.reset": ("learner", "fragment", "reason", "tokens"),

@@ -18,6 +18,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
+from isles.workers.integrations.alone import is_passive, passive_learner, unless_passive
 from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import FrameworkSession, check_options
@@ -26,11 +27,10 @@ from isles.workers.integrations.staged_training import check_stages
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.fingerprints import find_tokenizer
 from isles.workers.learner.data.loaders import batch_rule, count_text_tokens, indivisible
-from isles.workers.learner.loader_signals import prefer_fork, protect_loader_workers
+from isles.workers.learner.loader_signals import FORKING, protect_loader_workers
 from isles.workers.learner.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
-from isles.workers.learner.randomness.reshuffling import reshuffle, warn_of_fixed_order
+from isles.workers.learner.randomness.reshuffling import reshuffle, resume_order, warn_of_fixed_order
 from isles.workers.learner.rates.schedulers import DrivenScheduler, follows_metric
-from isles.workers.learner.shared_patch import SharedPatch
 from isles.workers.learner.stop.signals import DeferredSignals, signal_exit
 
 STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
@@ -43,12 +43,6 @@ CONFLICTING_CALLBACKS: Final = (
     callbacks.WeightAveraging,
 )
 """These change the size of a step, or the weights outside the optimizer."""
-
-_FORKING: Final = SharedPatch[object](
-    begin_loader_pass=lambda former, iterator, loader, *rest, **options: former(
-        iterator, prefer_fork(loader), *rest, **options
-    )
-)
 
 
 class IslesLightningCallback(Callback):  # type: ignore[misc]
@@ -77,6 +71,8 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         self._count_tokens = count_tokens or count_text_tokens
         self._options = options
         self._session: FrameworkSession | None = None
+        self.passive: Learner | None = None
+        """Takes the session's place if the script trains alone."""
         self._signals: DeferredSignals | None = None
         self._global_step = self._first_step = 0
         self._is_validated = False
@@ -90,16 +86,18 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the learner, so that the trainer can be copied or sent to a spawned process."""
-        return {**vars(self), "_session": None, "_signals": None}
+        return {**vars(self), "_session": None, "_signals": None, "passive": None}
 
     @property
     def learner(self) -> Learner:
         """The `Learner` of the current or last `fit()` call."""
-        return self._started.learner
+        return self.passive or self._started.learner
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        if is_passive(self._options):
+            return
         protect_loader_workers(self)  # Lightning starts the first workers before `on_train_start`
-        _FORKING.add(self)
+        FORKING.add(self)
         for saver in trainer.checkpoint_callbacks:
             if stage == "fit" and isinstance(saver, callbacks.ModelCheckpoint):
                 saver.setup(trainer, module, stage)  # resolves the default folder
@@ -112,10 +110,16 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
                 saver.dirpath = folder
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
-        _check_supported(trainer, module)
-        check_stages(trainer, module)
         limit = trainer.estimated_stepping_batches
         num_steps = int(limit) if 0 < limit < math.inf else 0
+        self._global_step = self._first_step = trainer.global_step
+        self.passive = None
+        if is_passive(self._options):
+            self._session = None
+            self.passive = passive_learner(module, trainer.optimizers, self._options, num_steps - trainer.global_step)
+            return
+        _check_supported(trainer, module)
+        check_stages(trainer, module)
         counting = [config for config in trainer.lr_scheduler_configs if not follows_metric(config.scheduler)]
         script = Script(
             module,
@@ -138,14 +142,14 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             script, options, self._count_tokens, lambda: signals.received or signal.SIGTERM * trainer.received_sigterm
         )
         signals.install()
-        self._global_step = self._first_step = trainer.global_step
         self._tokens = None
         if session.loader is not None:
             _start_loaders(trainer, [session.loader])
         elif session.order_seed:
-            _reshuffle_loaders(trainer, session.order_seed)
+            _reshuffle_loaders(trainer, session.order_seed, self.learner.num_steps)
         trainer.should_stop |= session.is_over
 
+    @unless_passive
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
         self._started.validation.end()
         # Counted before training_step, which may remove entries from the batch.
@@ -156,6 +160,10 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             self._tokens = (self._tokens or 0) + int(tokens)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        if self.passive is not None:
+            if trainer.global_step > self._first_step + self.passive.num_steps:
+                self.passive.step(1)
+            return
         session = self._started
         session.end_batch()
         if outputs and (loss := outputs.get("loss")) is not None:
@@ -183,6 +191,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
                 {name: metrics[name] for name in metrics if metrics[name] is not before.get(name)}
             )
 
+    @unless_passive
     def on_train_end(self, trainer: Any, module: Any) -> None:
         session = self._started
         was_over = session.is_over
@@ -197,7 +206,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             raise SIGTERMException
 
     def teardown(self, trainer: Any, module: Any, stage: str) -> None:
-        _FORKING.remove(self)
+        FORKING.remove(self)
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         if self._session is not None:
@@ -208,7 +217,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             number = self._session.stop_signal or (self._signals.received if self._signals else 0)
             if isinstance(exception, SIGTERMException) and number:  # it would exit with 0, as if it had finished
                 exception.code = signal_exit(number).code
-        _FORKING.remove(self)
+        FORKING.remove(self)
 
     @property
     def _started(self) -> FrameworkSession:
@@ -235,14 +244,15 @@ def _start_loaders(trainer: Any, loaders: list[Any]) -> None:
     iter(fetcher)
 
 
-def _reshuffle_loaders(trainer: Any, seed: int) -> None:
+def _reshuffle_loaders(trainer: Any, seed: int, num_steps: int) -> None:
     """Reshuffle also after resuming, because Lightning restores the position only of a loader with a `state_dict`."""
     loaders = trainer.fit_loop._data_fetcher.combined_loader.flattened
     if any(hasattr(loader, "state_dict") for loader in loaders):  # it is restored before a callback could reseed it
         if not trainer.global_step:
             warn_of_fixed_order()
         return
-    are_reshuffled = [reshuffle(loader, seed, trainer.world_size) for loader in loaders]
+    num_batches = num_steps * trainer.accumulate_grad_batches
+    are_reshuffled = [reshuffle(one, seed, trainer.world_size) or resume_order(one, num_batches) for one in loaders]
     if any(are_reshuffled):
         _start_loaders(trainer, loaders)
     if not all(are_reshuffled):

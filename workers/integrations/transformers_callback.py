@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import warnings
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ from torch.utils.data import IterableDataset
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
 from isles.proto.errors import BrokerLostError, UsageError
+from isles.workers.integrations.alone import is_passive, passive_learner, unless_passive
 from isles.workers.integrations.loss_parameters import with_loss_parameters
 from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.script import Groups, Script, ScriptData
@@ -25,7 +27,7 @@ from isles.workers.learner.data.batch_rules import BatchRule
 from isles.workers.learner.data.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.learner.data.own_samplers import is_from, is_plain
 from isles.workers.learner.data.script_stream import ScriptStream
-from isles.workers.learner.randomness.reshuffling import reshuffle, warn_of_fixed_order
+from isles.workers.learner.randomness.reshuffling import reshuffle, resume_order, warn_of_fixed_order
 from isles.workers.learner.rates.schedulers import DrivenScheduler, follows_metric
 from isles.workers.learner.stop.signals import DeferredSignals, signal_exit
 from isles.workers.learner.tensors.sketches import model_sketch
@@ -65,6 +67,8 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         self._private_data = private_data
         self._options = options
         self._session: FrameworkSession | None = None
+        self.passive: Learner | None = None
+        """Takes the session's place if the script trains alone."""
         self._is_resuming = False
         self._logged: dict[str, float] = {}
         """What the trainer has logged since the last step. Callbacks see the loss only there."""
@@ -77,7 +81,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
     @property
     def learner(self) -> Learner:
         """The `Learner` of the current or last `train()` call."""
-        return self._started.learner
+        return self.passive or self._started.learner
 
     def on_init_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         _use_own_folder(args)  # before `train` looks for the last checkpoint
@@ -90,6 +94,11 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         model, optimizer, loader = objects["model"], objects["optimizer"], objects["train_dataloader"]
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
+        self.passive = None
+        if is_passive(self._options):
+            self._session = None
+            self.passive = passive_learner(model, optimizer, self._options, state.max_steps - state.global_step)
+            return
         _check_supported(args, state, optimizer)
         _use_own_folder(args)  # `add_callback` skips `on_init_end`
         self._is_resuming = state.global_step > 0
@@ -114,12 +123,17 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         options = _describe_site(args, loader) | self._options if self._private_data else self._options
         self._session = session = FrameworkSession(script, options, read_signal=lambda: signals.received)
         signals.install()
+        if (trainer := _calling_trainer()) is not None:  # a new list, since the trainer is going through the old one
+            others = [one for one in trainer.callback_handler.callbacks if not isinstance(one, _LastCallback)]
+            trainer.callback_handler.callbacks = [*others, _LastCallback(self._leave_if_stopping)]
         if session.loader is not None:
             loader.base_dataloader = session.loader
             args.ignore_data_skip = True  # the broker knows the position
         elif session.order_seed:
             state.stateful_callbacks[ORDER_KEY] = session.order_seed
-            if not reshuffle(loader, session.order_seed, args.world_size) and not has_position:
+            num_batches = self.learner.num_steps * args.gradient_accumulation_steps * args.world_size
+            is_new = reshuffle(loader, session.order_seed, args.world_size)
+            if not (is_new or has_position or resume_order(loader, num_batches)):
                 warn_of_fixed_order()
         self._tokens = None
         if not session.tokens_per_example and getattr(model, "main_input_name", "input_ids") == "input_ids":
@@ -128,20 +142,26 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         if args.eval_on_start:
             session.begin_validation()
 
+    @unless_passive
     def on_step_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self._started.validation.end()
         if self._is_resuming:  # the trainer has restored the generators of a checkpoint that learners may share
             self._is_resuming = False
             self._started.reseed()
 
+    @unless_passive
     def on_substep_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self._started.end_batch(args.train_batch_size)
 
+    @unless_passive
     def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._started.is_over:  # the trainer checks for a stop only after its first batch
             objects["model"].zero_grad(set_to_none=True)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        if self.passive is not None:
+            self.passive.step(1)
+            return
         session = self._started
         if not session.is_over:
             session.end_batch(args.train_batch_size)
@@ -167,6 +187,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         if self._session is not None and not self._session.is_over:
             self._logged |= _reported(logs)
 
+    @unless_passive
     def on_epoch_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._exit is not None:
             self._started.close()
@@ -184,20 +205,10 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **objects: Any) -> None:
         if self._session is not None:
             self._session.validation.add(_reported(metrics))
-        self._leave_if_stopping(control)
 
-    def on_save(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
-        self._leave_if_stopping(control)
-
+    @unless_passive
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         session = self._started
-        if not session.is_over and args.load_best_model_at_end and state.best_model_checkpoint is not None:
-            session.close()  # the jump to older weights must not be submitted as training
-            warnings.warn(
-                "The trainer loaded its best checkpoint before the last steps were submitted, so they are dropped. "
-                "Put IslesCallback after the callback that stops training.",
-                stacklevel=2,
-            )
         session.validation.end()
         session.leave()
         session.close()
@@ -239,6 +250,18 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         total = self._tokens.take_step(state.num_input_tokens_seen)
         # The trainer sums over all ranks, including those that share a batch.
         return int(total * self.learner.data_world_size // args.world_size) if self.learner.data_rank == 0 else 0
+
+
+class _LastCallback(TrainerCallback):  # type: ignore[misc]
+    """The trainer's last callback, which sees a stop by any other before the best checkpoint is loaded."""
+
+    def __init__(self, on_event: Callable[[Any], None]) -> None:
+        self._on_event = on_event
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self._on_event(control)
+
+    on_evaluate = on_save = on_epoch_end
 
 
 class _TokenCounter:

@@ -20,11 +20,13 @@ from isles.proto.runtime.advice import advised
 from isles.workers.learner.loader_signals import protect_loader_workers
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
 from isles.workers.learner.seeding import DATA_SEEDS
+from isles.workers.learner.session.alone import AloneSession
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.interface import LearnerSession
 from isles.workers.learner.session.local import LocalSession
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.ranks import RankSession
+from isles.workers.learner.session.startup import default_log
 from isles.workers.learner.session.trial import TrialSession, is_trial
 from isles.workers.learner.stop.signals import DeferredSignals, close_gate, is_stop_due, stop_after_error, stop_loops
 from isles.workers.learner.stop.step_gate import StepGate
@@ -58,7 +60,8 @@ class Engine:
         """Replaced by a `RankSession` around `local` if the model turns out to have other ranks."""
         self.scaler = StepScaler(options.optimizers)
         self._gate = StepGate(options.model, options.optimizers)
-        protect_loader_workers(self)
+        if not options.is_alone:
+            protect_loader_workers(self)
 
     # ------------------------------------------------------------------------------------------------------------ state
 
@@ -122,9 +125,18 @@ class Engine:
             has_ranks = self.session is not self.local
             if is_trial():
                 self.session = TrialSession(self.options, self.session)
+            elif self.options.is_alone:
+                self.session = AloneSession(self.options, self.session, self.local.loaded)
+            elif (folder := self.options.local_run) is not None:
+                text = (
+                    f"{folder} belongs to a run, so this script looks for its broker at {self.options.route.address}. "
+                    "Resume a run of `isles up` with that command. To train alone, move the folder away."
+                )
+                (self.options.log or default_log(self.options.hello.id, "info")).info("script.not_alone", text=text)
             self.session.start()
-            self._start_hooks()
-            self._gate.open(self.session.label, self._leave_and_close, has_ranks=has_ranks)
+            if not self.options.is_alone:
+                self._start_hooks()
+                self._gate.open(self.session.label, self._leave_and_close, has_ranks=has_ranks)
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
         self._check_not_validating()

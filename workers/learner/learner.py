@@ -49,6 +49,8 @@ from isles.workers.learner.environment import (
     worker_settings,
 )
 from isles.workers.learner.identity import new_incarnation
+from isles.workers.learner.local_runs import find_local_run, is_configured
+from isles.workers.learner.loop.alone_loop import AloneLoop
 from isles.workers.learner.loop.epoch_loop import EpochLoop
 from isles.workers.learner.loop.script_loader import ScriptLoader
 from isles.workers.learner.loop.shared_loader import SharedLoader
@@ -77,6 +79,9 @@ class Learner:
     calls `step` itself goes into a `with` block instead: entering it joins, and leaving it submits the remaining work.
     Arguments that default to `FROM_ENV` are read from the variables of `isles worker`. An explicit argument wins,
     even if it is None, and an empty variable counts as unset.
+
+    With no address and no run beside it, the script trains alone, as it would without isles: `steps` and `epochs` count
+    like `range`, and `share` returns the loader itself.
 
     If the broker has no run yet, a worker with a budget starts one, with its own weights as version 0. Otherwise
     the existing run's weights, settings and budget apply, with a warning if this worker's budget is larger.
@@ -130,7 +135,7 @@ class Learner:
         invite: File from `isles invite`, which provides `broker`, `key` and `region`. Defaults to
             `ISLES_WORKER__INVITE`.
         broker: The broker's address, or a `Route` with its own key and optional relay. Defaults to
-            `ISLES_WORKER__BROKER` and `ISLES_WORKER__RELAY`, or else a broker on this machine.
+            `ISLES_WORKER__BROKER` and `ISLES_WORKER__RELAY`. Beside a local run, it is a broker on this machine.
         key: Key file from `isles keys`. Defaults to `ISLES_WORKER__KEY`, or else none. Ignored if `broker` is a
             `Route`.
         learner: Worker ID, unique in the run and stable across restarts. Defaults to `ISLES_WORKER__ID`. Without an
@@ -286,10 +291,14 @@ class Learner:
         )
         if (budget := default_budget() if isinstance(budget, FromEnv) else budget) is not None:
             options.new_run = replace(options.unsized_run, budget=budget)
+        ways = {"broker": broker, "invite": invite, "key": key, "run": run, "rejoin": rejoin, "connect": connect}
+        if not is_configured(ways):
+            options.local_run = find_local_run(folder)
+            options.is_alone = options.local_run is None
         self.engine = Engine(options, signals)
         """For the callbacks and the built-in trainer, which drive it themselves. Not a part of the public API."""
         self._script = ScriptDriver(self.engine, rates)
-        self._loop: StepLoop | EpochLoop | None = None
+        self._loop: StepLoop | EpochLoop | AloneLoop | None = None
         self._shared: ScriptLoader | None = None
 
     # ------------------------------------------------------------------------------------------------------------ loops
@@ -316,8 +325,7 @@ class Learner:
             UsageError: If the worker was started, or has `privacy`. Also raises what `start` raises.
         """
         numbers = range(start) if stop is None else range(start, stop)
-        self._loop = StepLoop(self._script, numbers, self._shared)
-        return self._loop
+        return self._begin_loop("steps", numbers)
 
     def epochs(self, start: int, stop: int | None = None, /) -> Iterable[int]:
         """Join the run, and return the epochs of `range(start, stop)` in which this worker has batches.
@@ -339,8 +347,7 @@ class Learner:
             UsageError: If no loader is shared, or it is a stream. Also raises what `steps` raises.
         """
         numbers = range(start) if stop is None else range(start, stop)
-        self._loop = EpochLoop(self._script, numbers, self._shared)
-        return self._loop
+        return self._begin_loop("epochs", numbers)
 
     def share(self, loader: Any) -> Any:
         """Return a training loader whose rows are divided among the workers. Call it before `steps` or `epochs`.
@@ -360,7 +367,7 @@ class Learner:
         if self._shared is not None:
             raise UsageError("A Learner shares one loader. Leave the others as they are, or use a ConcatDataset.")
         self._shared = ScriptLoader(loader)
-        return SharedLoader(self._shared, lambda: self._loop)
+        return loader if self.engine.options.is_alone else SharedLoader(self._shared, lambda: self._loop)
 
     def report(self, **metrics: SupportsFloat | None) -> None:
         """Show metrics of the present step of `steps` or `epochs`, as in `learner.report(loss=loss)`.
@@ -631,7 +638,13 @@ class Learner:
             UsageError: If the worker was started, or `state` is invalid.
         """
         self.engine.check_not_started("Call load_state_dict before start.")
-        self.engine.local.loaded = parse_state(state)
+        options, loaded = self.engine.options, parse_state(state)
+        if options.is_alone and loaded.store:
+            if self._shared is not None:
+                raise UsageError(f"The state is from run {loaded.run}. Resume that with `isles up`, or its address.")
+            options.is_alone = False
+        if options.is_alone or loaded.store:  # what a script has trained alone is only the start of a new run
+            self.engine.local.loaded = loaded
 
     # ------------------------------------------------------------------------------------------------------- properties
 
@@ -801,7 +814,17 @@ class Learner:
         """
         self.engine.count_repeats(num_examples, tokens)
 
-    def _running_loop(self, member: str) -> StepLoop | EpochLoop:
+    def _begin_loop(self, kind: Literal["steps", "epochs"], numbers: range) -> Iterable[int]:
+        self.engine.check_not_started(f"learner.{kind} joins the run itself, so remove `with` or `start()`.")
+        if self.engine.options.privacy is not None:
+            raise UsageError(f"learner.{kind} does not support privacy=. Call learner.step in your own loop.")
+        if self.engine.options.is_alone:
+            self._loop = AloneLoop(self._script, kind, numbers, self._shared)
+        else:
+            self._loop = (StepLoop if kind == "steps" else EpochLoop)(self._script, numbers, self._shared)
+        return self._loop
+
+    def _running_loop(self, member: str) -> StepLoop | EpochLoop | AloneLoop:
         if self._loop is None:
             raise UsageError(f"learner.{member} belongs to a loop over learner.steps or learner.epochs. Start one.")
         return self._loop

@@ -9,19 +9,23 @@ Importing this module covers the workers that are forked while a handler is inst
 
 from __future__ import annotations
 
+import linecache
 import multiprocessing
 import os
+import re
 import signal
+import sys
+import threading
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from multiprocessing.util import register_after_fork
-from threading import Thread
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from torch.utils.data import DataLoader
 
 from isles.workers.learner.private_names import loader_worker_loop
+from isles.workers.learner.shared_patch import SharedPatch
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 PARENT_POLL_SECONDS: Final = 1.0
@@ -30,6 +34,12 @@ PARENT_POLL_SECONDS: Final = 1.0
 _OWNERS: Final = WeakValueDictionary[int, object]()
 _FILTERED: Final = set[signal.Signals]()
 """The signals to filter in the latest child. Chosen before the fork, since other fork hooks may reset handlers."""
+FORKING: Final = SharedPatch[object](
+    begin_loader_pass=lambda former, iterator, loader, *rest, **options: former(
+        iterator, prefer_fork(loader), *rest, **options
+    )
+)
+"""Applies `prefer_fork` to every loader."""
 
 
 def protect_loader_workers(owner: object) -> None:
@@ -44,9 +54,22 @@ def prefer_fork(loader: DataLoader[Any]) -> DataLoader[Any]:
     """
     # The first method is the default. Asking for the chosen one without `allow_none` would prevent a later choice.
     method = multiprocessing.get_start_method(allow_none=True) or multiprocessing.get_all_start_methods()[0]
-    if loader.num_workers and loader.multiprocessing_context is None and method == "forkserver":
+    if loader.num_workers and loader.multiprocessing_context is None and method == "forkserver" and _may_fork():
         loader.multiprocessing_context = "fork"
     return loader
+
+
+@cache
+def _may_fork() -> bool:
+    """Return False if the script has chosen `forkserver`, or has threads, which a forked worker would lack."""
+    path = getattr(sys.modules.get("__main__"), "__file__", None)
+    source = "".join(linecache.getlines(path or ""))
+    if source and "__name__" not in source:  # each worker would run the script again, also after its loop
+        FORKING.add(path)
+        return True
+    threads = {one for one in threading.enumerate() if not one.daemon} - {threading.current_thread()}
+    has_threads = bool(threads) and threading.main_thread() not in threads
+    return not (has_threads or re.search("[\"']forkserver", source))
 
 
 def shield_spawned_workers(loader: DataLoader[Any]) -> None:
@@ -84,7 +107,7 @@ def _filter_signals(_: object) -> None:
     """Run in each process that `multiprocessing` forks. Only a blocked signal reveals its sender to Python."""
     if _FILTERED and vars(multiprocessing.current_process()).get("_target") is loader_worker_loop:
         signal.pthread_sigmask(signal.SIG_BLOCK, _FILTERED)
-        Thread(target=_obey_parent, args=(os.getppid(), set(_FILTERED)), name="signals", daemon=True).start()
+        threading.Thread(target=_obey_parent, args=(os.getppid(), set(_FILTERED)), name="signals", daemon=True).start()
 
 
 def _obey_parent(parent: int, numbers: set[signal.Signals]) -> None:

@@ -30,15 +30,18 @@ class ScriptDriver:
         engine, options, rates = self.engine, self.engine.options, self.rates
         engine.check_not_started("Create a new Learner to join again.")
         with engine.closing_on_error():
-            options.schedule, options.step_awaits_peers = rates.prepare(has_passes=has_passes), not has_passes
+            options.schedule = rates.prepare(has_passes=has_passes, is_alone=options.is_alone)
+            options.step_awaits_peers = not has_passes
+            if options.is_alone:
+                engine.start()
+                self._start_rates()
+                return
             self.schedulers = SchedulerCheck(rates)
             start_averages = prepare_averages(engine, has_run_steps=has_passes)
             engine.start()
             if options.privacy is None:  # whose guard keeps the generators secret
                 self._reseed()
-            rates.start(engine)
-            engine.hooks.callback(rates.close)
-            engine.after_sync.append(rates.follow)
+            self._start_rates()
             options.checks.add(self.schedulers)
             if not has_passes and engine.record.has_strict_checks:
                 self._watch_counts()
@@ -52,6 +55,11 @@ class ScriptDriver:
         engine = self.engine
         if self._is_checking_length and not (engine.session.has_left or engine.stop_requested):
             self.schedulers.after_loop(engine.view.progress, engine.record.budget)
+
+    def _start_rates(self) -> None:
+        self.rates.start(self.engine, is_alone=self.engine.options.is_alone)
+        self.engine.hooks.callback(self.rates.close)
+        self.engine.after_sync.append(self.rates.follow)
 
     def _watch_counts(self) -> None:
         engine, options = self.engine, self.engine.options

@@ -102,7 +102,7 @@ def test_a_run_of_an_earlier_release_resumes_with_its_splits(make_cluster, monke
 
 @pytest.mark.parametrize(("line", "orders", "is_stopped"), [("x.py:3", "12", 1), ("x.py:3", "11", 0), ("", "12", 0)])
 def test_another_hash_seed_stops_a_worker_only_if_it_orders_a_set(make_cluster, monkeypatch, line, orders, is_stopped):
-    monkeypatch.setattr(owner, "find_ordered_set", lambda _: line)
+    monkeypatch.setattr(owner, "find_line", lambda *_: line)
     monkeypatch.setattr(owner, "set_order", map(int, orders).__next__)
     with pytest.raises(ManifestMismatchError, match=r"x.py:3.*PYTHONHASHSEED=0") if is_stopped else nullcontext():
         train(make_cluster(), lambda _: itertools.count())

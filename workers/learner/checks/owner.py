@@ -20,7 +20,8 @@ from isles.workers.learner.checks.load_watch import LoadWatch
 from isles.workers.learner.checks.loader_watch import LoaderWatch
 from isles.workers.learner.checks.optimizer_watch import OptimizerWatch
 from isles.workers.learner.checks.overflow_watch import OverflowWatch
-from isles.workers.learner.checks.set_order import find_ordered_set, set_order
+from isles.workers.learner.checks.set_order import ordering_lines, set_order
+from isles.workers.learner.checks.user_code import find_line
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
 
@@ -73,7 +74,7 @@ class Checks:
             self.add(self._batches)
         if record.has_strict_checks and not (is_private or record.task):
             self.add(self._loader)
-        if record.has_strict_checks and (line := find_ordered_set(record.task)):
+        if record.has_strict_checks and (line := find_line(ordering_lines, record.task)):
             self.ordered_set, self._set_order = line, set_order()
 
     @property

@@ -7,12 +7,8 @@ Those that are started by hand need it only if their code has such a line, so on
 from __future__ import annotations
 
 import ast
-import sys
-import warnings
 import zlib
 from collections.abc import Iterator
-from functools import cache
-from pathlib import Path
 from typing import Final
 
 ORDERING_CALLS: Final = ("list", "tuple", "enumerate", "zip", "iter", "map", "join", "extend", "fromkeys")
@@ -24,22 +20,8 @@ def set_order() -> int:
     return zlib.crc32(" ".join({str(number) for number in range(64)}).encode())
 
 
-def find_ordered_set(task: str) -> str:
-    """Return the first such line of the script's or the custom task's loaded modules as `file:line`, if any."""
-    package = task.partition(":")[0].partition(".")[0] if ":" in task else ""
-    is_script = _own_file(sys.modules.get("__main__")) is not None  # and not a program such as `isles worker`
-    for name, module in sorted(sys.modules.copy().items()):
-        top = name.partition(".")[0]
-        is_wanted = top == package or (is_script and top != "isles")
-        if is_wanted and (path := _own_file(module)) and (line := _first_line(path)):
-            return f"{path}:{line}"
-    return ""
-
-
-def ordering_lines(source: str | bytes) -> list[int]:
+def ordering_lines(tree: ast.AST) -> list[int]:
     """Return the lines that put a set in order, either directly or by a name that the source assigns one to."""
-    with warnings.catch_warnings(action="ignore"):  # the import has already shown them
-        tree = ast.parse(source)
     names = {
         ast.unparse(target)
         for node in ast.walk(tree)
@@ -47,22 +29,6 @@ def ordering_lines(source: str | bytes) -> list[int]:
         for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
     }
     return sorted({one.lineno for one in _ordered(tree) if _is_set(one, names)})
-
-
-def _own_file(module: object) -> Path | None:
-    """Return a module's source file, unless it belongs to Python or an installed package."""
-    name = getattr(module, "__dict__", {}).get("__file__")  # a lazy module's `__getattr__` would import more
-    if not isinstance(name, str) or not name.endswith(".py") or "-packages" in name:
-        return None
-    return None if Path(name).is_relative_to(Path(ast.__file__).parent) else Path(name)
-
-
-@cache
-def _first_line(path: Path) -> int:
-    try:
-        return min(ordering_lines(path.read_bytes()), default=0)
-    except OSError, SyntaxError, ValueError, RecursionError:  # the file may have changed since its import
-        return 0
 
 
 def _ordered(node: ast.AST) -> Iterator[ast.expr]:

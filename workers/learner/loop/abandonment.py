@@ -1,26 +1,41 @@
 """Tell `break` from an exception in the body of a `for` loop. Python closes the loop's generator alike for both."""
 
-from __future__ import annotations
-
-import dis
-import gc
 import inspect
 import sys
-from types import TracebackType
+from functools import cache
+from types import CodeType, FrameType
+
+_RAISED: set[tuple[CodeType, int]] = set()
+"""The instructions of the watched loops that have raised an exception. Those of `break` and `return` never do."""
+
+
+def watch_caller() -> None:
+    """Note the exceptions of the function that iterates. Call it from the generator, before it first yields."""
+    if (frame := _caller()) is not None:
+        events = sys.monitoring.events
+        sys.monitoring.set_local_events(_tool(), frame.f_code, events.RAISE | events.RERAISE)
 
 
 def is_unwinding() -> bool:
-    """Return whether an exception is leaving the loop. Call it from the generator that is being closed.
+    """Return whether an exception is leaving the loop. Call it from the generator that is being closed."""
+    return sys.is_finalizing() or (frame := _caller()) is None or (frame.f_code, frame.f_lasti) in _RAISED
 
-    The exception itself is out of reach, but its traceback already points at the present instruction of the loop.
-    After `finally` or `except` in the loop's body, that instruction raises it again instead.
-    """
-    if sys.is_finalizing():
-        return True
-    frame = inspect.currentframe()
-    frame = frame and frame.f_back
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:  # the caller, and wrappers such as tqdm
+
+def _caller() -> FrameType | None:
+    frame: FrameType | None = sys._getframe(2)  # noqa: SLF001 - documented
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:  # the loop's, and wrappers such as tqdm
         frame = frame.f_back
-    if frame is None or dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("RERAISE", "RAISE_VARARGS"):
-        return True
-    return any(isinstance(one, TracebackType) and one.tb_lasti == frame.f_lasti for one in gc.get_referrers(frame))
+    return frame
+
+
+@cache
+def _tool() -> int:
+    tool = next(one for one in (4, 3, 5, 2) if sys.monitoring.get_tool(one) is None)
+    sys.monitoring.use_tool_id(tool, "isles")
+    for event in (sys.monitoring.events.RAISE, sys.monitoring.events.RERAISE):
+        sys.monitoring.register_callback(tool, event, _note_raise)
+    return tool
+
+
+def _note_raise(code: CodeType, *_: object) -> None:
+    _RAISED.add((code, sys._getframe(1).f_lasti))  # noqa: SLF001 - the event's offset differs for a call

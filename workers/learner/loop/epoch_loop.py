@@ -26,8 +26,9 @@ class EpochLoop(RunLoop):
         engine = script.engine
         if loader is None:
             raise UsageError("learner.epochs needs the training loader. Call `loader = learner.share(loader)` first.")
-        if loader.is_stream:
-            raise UsageError("A stream has no known length, so learner.epochs cannot count it. Use learner.steps.")
+        if not loader.is_sized:
+            what = "A stream" if loader.is_stream else "The loader's sampler"
+            raise UsageError(f"{what} has no known length, so learner.epochs cannot count it. Use learner.steps.")
         if not len(loader.original):
             raise UsageError("The shared loader has no batch. Lower the batch size, or unset drop_last.")
         num_ranks = engine.data_world_size

@@ -16,9 +16,10 @@ from typing import Any, Final, Protocol
 from isles.proto.errors import ScriptError, UnreachableError, UsageError
 from isles.proto.run.record import Scalar
 from isles.workers.learner.budget import BudgetDriver
+from isles.workers.learner.checks.counted_rate import counted_rate_refusal
 from isles.workers.learner.checks.rate_watch import RateWatch
 from isles.workers.learner.engine import Engine
-from isles.workers.learner.loop.abandonment import is_unwinding
+from isles.workers.learner.loop.abandonment import is_unwinding, watch_caller
 from isles.workers.learner.loop.last_pass import unchanged, undone_steps
 from isles.workers.learner.loop.length import Length
 from isles.workers.learner.loop.passes import Passes
@@ -30,6 +31,10 @@ from isles.workers.learner.script import ScriptDriver
 
 UNSTEPPED_PASSES_MAX: Final = 10_000
 """Passes in a row without an optimizer step, after which the loop is taken to step another optimizer."""
+LEFT_EARLY: Final = (
+    "`break` ends only this worker. The others, or another start of this script, go on with the run. For early "
+    "stopping, call learner.finish() first, which ends the run as `isles finish` does."
+)
 
 
 class Stepper(Protocol):
@@ -49,9 +54,6 @@ class RunLoop(ABC):
 
     def __init__(self, script: ScriptDriver, length: Length, settings: Mapping[str, Scalar]) -> None:
         engine, options = script.engine, script.engine.options
-        engine.check_not_started(f"learner.{length.kind} joins the run itself, so remove `with` or `start()`.")
-        if options.privacy is not None:
-            raise UsageError(f"learner.{length.kind} does not support privacy=. Call learner.step in your own loop.")
         self.engine, self.own_numbers = engine, length.numbers
         self.is_over = self.holds_final = self.is_in_last_pass = False
         self.metrics: dict[str, Any] = {}
@@ -69,6 +71,8 @@ class RunLoop(ABC):
         self._guards = ExitStack()
         new_run = replace(options.unsized_run, task_settings={**options.unsized_run.task_settings, **settings})
         options.new_run = length.for_new_run(new_run, None if options.new_run is None else options.new_run.budget)
+        if self.rates.is_hand_set and not options.new_run.refusal:
+            options.new_run = replace(options.new_run, refusal=counted_rate_refusal())
         script.start(has_passes=True)
         with engine.closing_on_error():
             self.length = length.in_run(engine.record)
@@ -103,6 +107,7 @@ class RunLoop(ABC):
 
     def _guarded(self) -> Iterator[int]:
         numbers = self._iterate()
+        watch_caller()
         try:
             for number in numbers:  # noqa: UP028 - `yield from` would close it before this can tell why
                 yield number
@@ -247,7 +252,7 @@ class RunLoop(ABC):
 
     def _leave(self) -> None:
         self.is_over = True
-        self.holds_final = self._budget.leave("Other workers, or another start of this script, can finish the run.")
+        self.holds_final = self._budget.leave(LEFT_EARLY)
         if self.engine.view.num_steps and not self.passes.has_ever_stepped and self.passes.is_overdue:
             raise _no_step_error()
         if self._turns is not None:
@@ -271,7 +276,7 @@ class RunLoop(ABC):
 def describe_site(engine: Engine, loader: ScriptLoader) -> None:
     """Give private data the size of the shared loader, unless the script has stated one. Call it before the join."""
     options, hello, num_ranks = engine.options, engine.options.hello, engine.data_world_size
-    if options.private_data and not loader.is_stream:
+    if options.private_data and loader.is_sized:
         options.hello = hello.changed(
             num_examples=hello.num_examples or loader.epoch_examples(num_ranks),
             is_size_inferred=hello.is_size_inferred or not hello.num_examples,

@@ -35,6 +35,7 @@ class ScriptLoader:
         if is_from("accelerate", "BatchSamplerShard", batches):
             batches, num_parts = batches.batch_sampler, batches.num_processes if batches.split_batches else 1
         self._batches = batches
+        self.is_sized = not self.is_stream and isinstance(self.base.sampler if batches is None else batches, Sized)
         self.batch_size: int = (getattr(batches, "batch_size", None) or 1) // num_parts
         """That of one rank, or 1 if the loader does not say."""
         self.drops_last = bool(getattr(batches, "drop_last", False))

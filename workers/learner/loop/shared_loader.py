@@ -7,9 +7,7 @@ from typing import Any
 
 import torch
 
-from isles.workers.learner.loop.epoch_loop import EpochLoop
 from isles.workers.learner.loop.script_loader import ScriptLoader
-from isles.workers.learner.loop.step_loop import StepLoop
 
 
 class SharedLoader:
@@ -19,9 +17,9 @@ class SharedLoader:
     """
 
     script_loader: ScriptLoader
-    _find_loop: Callable[[], StepLoop | EpochLoop | None]
+    _find_loop: Callable[[], Any]
 
-    def __init__(self, loader: ScriptLoader, find_loop: Callable[[], StepLoop | EpochLoop | None]) -> None:
+    def __init__(self, loader: ScriptLoader, find_loop: Callable[[], Any]) -> None:
         vars(self).update(script_loader=loader, _find_loop=find_loop)
 
     def __len__(self) -> int:

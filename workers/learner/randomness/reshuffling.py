@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Any
 
 import torch
+from torch.utils.data import BatchSampler, SequentialSampler
 
 from isles.workers.learner.seeding import DATA_SEEDS
 
@@ -28,6 +31,28 @@ def reshuffle(loader: Any, seed: int, num_ranks: int, shifted: set[int] | None =
     if (generator := getattr(loader, "generator", None)) is not None:  # seeds its workers
         _shift_generator(generator, seed, shifted)
     return bool(reseeded)
+
+
+def resume_order(loader: Any, num_batches: int) -> bool:
+    """Let a loader that does not shuffle begin each pass after the batches of earlier starts. Return whether it can."""
+    for batches in (one for one in _samplers(loader) if type(one) is BatchSampler):
+        rows = batches.sampler.sampler if isinstance(batches.sampler, _Rotated) else batches.sampler
+        if type(rows) is SequentialSampler:
+            batches.sampler = _Rotated(rows, num_batches % len(batches) * batches.batch_size)
+            return True
+    return False
+
+
+@dataclass
+class _Rotated:
+    sampler: Any
+    first: int
+
+    def __len__(self) -> int:
+        return len(self.sampler)
+
+    def __iter__(self) -> Iterator[int]:
+        return chain(islice(self.sampler, self.first, None), islice(self.sampler, self.first))
 
 
 def warn_of_fixed_order() -> None:

@@ -3,6 +3,7 @@
 import math
 import operator
 from collections.abc import Sequence
+from functools import partial
 from numbers import Real
 from typing import Any, Final, SupportsIndex
 
@@ -56,10 +57,10 @@ class ScriptRates:
         self._share: float | None = None
         """The `rate_share` after the last optimizer step."""
         self._peer_share: float | None = None
-        self._has_stepped = False
+        self._has_stepped = self._is_left_to_script = False
         self._joining_readings, self._peak = 0, 0.0
 
-    def prepare(self, *, has_passes: bool) -> dict[str, str]:
+    def prepare(self, *, has_passes: bool, is_alone: bool) -> dict[str, str]:
         """Note the schedulers' state before the join, and return the schedule's fingerprints."""
         if self._uncounted and not has_passes:
             raise ConfigError(
@@ -67,14 +68,21 @@ class ScriptRates:
                 "learner.epochs."
             )
         targets: dict[DrivenScheduler, int] = {}
-        self.called = [CalledScheduler(one, targets) for one in self._uncounted]
+        self.called = [CalledScheduler(one, targets) for one in self._uncounted if not is_alone]
         self.driven = {DrivenScheduler(one, self._num_steps // count): count for one, count in self._counted}
         return next(iter(self.driven)).fingerprints(self._num_steps) if len(self.driven) == 1 else {}
 
-    def start(self, run: Run) -> None:
-        """Take over the schedulers, and set the rates of the first step."""
+    def start(self, run: Run, *, is_alone: bool = False) -> None:
+        """Take over the schedulers, and set the rates of the first step.
+
+        A script that trains alone keeps its own calls of a scheduler. One with a length is driven until it makes one.
+        """
+        if is_alone and not self.driven:
+            return
         optimizers = list(dict.fromkeys(one.optimizer for one in self.driven)) or self.optimizers
         self._run, self._driver = run, RateDriver(run, optimizers, list(self.driven), self._step_at)
+        for driven in self.driven if is_alone else ():
+            driven.attach(partial(self._pass_on, driven, driven.position))
         self._joining_readings = JOINING_READINGS if run.view.work_done and self.is_hand_set else 0
         if self.driven:
             self._driver.follow(step_min=0)
@@ -82,7 +90,7 @@ class ScriptRates:
 
     def follow(self) -> None:
         """Set the rates of the next step by the run's progress."""
-        if self._driver is None or not self.driven:
+        if self._driver is None or not self.driven or self._is_left_to_script:
             return
         # A warm-up may start at rate 0, and progress may wait for a round, which needs a change of the weights.
         is_first = not any(one.has_stepped for one in self.driven) and not any(
@@ -153,6 +161,14 @@ class ScriptRates:
             for group in self.optimizers[0].param_groups:
                 group["lr"] *= peer / present
         return True
+
+    def _pass_on(self, driven: DrivenScheduler, first: int, epoch: float | None = None) -> None:
+        self._is_left_to_script = True
+        driven.num_calls += 1
+        if epoch is not None:
+            driven.step_to(epoch)
+        elif driven.position < first + driven.num_calls:  # otherwise `follow` has taken this step
+            driven.advance_to(driven.next_step)
 
     def _read_rates(self) -> list[object]:
         rates = (group["lr"] for one in self.driven for group in one.optimizer.param_groups)

@@ -69,6 +69,10 @@ class Options:
     privacy: PrivacyGuard | None = None
     averages: Mapping[str, Tensor] = field(default_factory=dict)
     """See `ModelTensors.averages`."""
+    local_run: Path | None = None
+    """The files of a run, if only they keep the script from training alone."""
+    is_alone: bool = False
+    """Whether nothing names a run, so that the script trains as it would without isles."""
     private_data: bool = False
     corpus_digest: str = ""
     tokenizer: object = None

@@ -40,7 +40,7 @@ class RankSession(LearnerSession):
         self.holds_final: bool | None = None
         self._options = options
         self._local = local
-        self._group = RankGroup(
+        self.group = RankGroup(
             topology,
             options.model,
             options.optimizers,
@@ -76,15 +76,15 @@ class RankSession(LearnerSession):
 
     @property
     def stop_requested(self) -> bool:
-        return self._group.calls.stop_requested
+        return self.group.calls.stop_requested
 
     @property
     def data_place(self) -> tuple[int, int]:
-        return self._group.rank.data_place or self._local.data_place
+        return self.group.rank.data_place or self._local.data_place
 
     @property
     def tensors(self) -> ModelTensors:
-        return self._group.rank.tensors
+        return self.group.rank.tensors
 
     def set_tokens(self, tokens: int) -> None:
         self._local.set_tokens(tokens)
@@ -101,18 +101,18 @@ class RankSession(LearnerSession):
 
     def start(self) -> None:
         def lead(_: list[Any]) -> str:
-            self._local.join(GroupAccess(self._options, self._group))
-            self._group.flat.initial.clear()
+            self._local.join(GroupAccess(self._options, self.group))
+            self.group.flat.initial.clear()
             return self._local.record.model_dump_json()
 
-        record = self._call("start", lead)
+        record = self.call("start", lead)
         self._record = RunRecord.model_validate_json(record)
 
     def step(self, report: Callable[[], StepReport]) -> None:
         def lead(packed: list[Any]) -> None:
             steps = [StepReport(**one) for one in packed]
             whole = steps[0]
-            whole.tokens = self._group.layout.count_tokens([one.tokens for one in steps])
+            whole.tokens = self.group.layout.count_tokens([one.tokens for one in steps])
             whole.decay = join_ranks(one.decay for one in steps)
             whole.readings = [reading for one in steps for reading in one.readings]
             self._local.take_step(whole)
@@ -131,35 +131,35 @@ class RankSession(LearnerSession):
         return bool(self._call_on_model("flush", lambda _: self._local.flush(timeout_seconds)))
 
     def poll(self) -> None:
-        self._call("poll", lambda _: self._local.poll())
+        self.call("poll", lambda _: self._local.poll())
 
     def broadcast(self, pack: Callable[[], bytes]) -> bytes:
-        return bytes(self._call("broadcast", lambda _: pack()))
+        return bytes(self.call("broadcast", lambda _: pack()))
 
     def shared_signal(self, number: int) -> int:
-        return int(self._call("signal", max, lambda: int(number))) if self.stop_requested else 0
+        return int(self.call("signal", max, lambda: int(number))) if self.stop_requested else 0
 
     def request_shards(
         self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
     ) -> None:
         self._check_active()
         self.view.is_awaiting_shards = True  # until the next call brings the leader's value
-        if self._group.calls.channel.is_leader:
+        if self.group.calls.channel.is_leader:
             self._local.request_shards(num_wanted, returned, total, groups)
 
     def begin_validation(self) -> None:
         if self.holds_final is None:
             self._call_on_model("validation", lambda _: self._local.begin_validation())
         else:
-            self._call("validation", lambda _: self._local.begin_validation())
+            self.call("validation", lambda _: self._local.begin_validation())
 
     def end_validation(self) -> None:
         if self._local.is_started:
             self._local.parts.validation.end()
-        self._group.rank.swap_back()
+        self.group.rank.swap_back()
 
     def report_validation(self, reading: Reading) -> None:
-        self._call("validation report", self._local.take_validation, lambda: reading)
+        self.call("validation report", self._local.take_validation, lambda: reading)
 
     def drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
         def lead(_: list[Any]) -> tuple[bool, bool | None]:
@@ -172,14 +172,14 @@ class RankSession(LearnerSession):
             name = "load_final_weights" if is_final_wanted else "drain"
             self._drain_result, self.holds_final = self._call_on_model(name, lead)
             self.has_left = True
-            self._group.rank.close()
+            self.group.rank.close()
         return bool(self._drain_result)
 
     def close(self) -> None:
         if self._drain_result is None:  # the other ranks, and threads of this one, may be waiting
-            self._group.calls.channel.close()
-        self._group.rank.swap.discard()
-        self._group.rank.close()
+            self.group.calls.channel.close()
+        self.group.rank.swap.discard()
+        self.group.rank.close()
         self.has_left = self.is_started
         self._local.close()
 
@@ -192,9 +192,9 @@ class RankSession(LearnerSession):
     def _call_on_model(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call that may read or write the parameters."""
         self._check_active()
-        return self._call(name, lead, prepare)
+        return self.call(name, lead, prepare)
 
-    def _call(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
+    def call(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call (see `Calls.call`), and update the properties on all ranks."""
 
         def lead_and_share(arguments: list[Any]) -> tuple[Any, Any]:
@@ -202,7 +202,7 @@ class RankSession(LearnerSession):
             return result, (pack_view(local.view), local.has_lost_broker()) if local.is_started else None
 
         try:
-            result, shared = self._group.calls.call(name, prepare, lead_and_share, is_step=name == "step")
+            result, shared = self.group.calls.call(name, prepare, lead_and_share, is_step=name == "step")
         except REFUSALS as refusal:  # perhaps of another rank
             self._options.checks.remember(refusal)
             raise

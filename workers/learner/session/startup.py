@@ -68,7 +68,9 @@ def lock_identity(options: Options, should_stop: Callable[[], bool]) -> Identity
     """Return the learner's ID and checkpoint folder. Raises what `acquire_identity` and `NextRun` raise."""
 
     def enter(folder: Path) -> None:
-        if options.connect is None and not options.hello.store:  # the built-in trainer has chosen its run
+        if options.connect is None and not (
+            options.hello.store or options.is_alone
+        ):  # the built-in trainer has chosen its run
             status = partial(read_status, options.route, options.join_timeout_seconds, should_stop)
             log, settings = options.log or default_log(options.hello.id), worker_settings("follow_any_run")
             NextRun(settings, status, log, keeps_all=bool(options.local_tensors)).enter(folder)

@@ -1,10 +1,11 @@
+import ast
 import os
 import subprocess
 import sys
 
 import pytest
 
-from isles.workers.learner.checks import set_order
+from isles.workers.learner.checks import set_order, user_code
 from isles.workers.learner.checks.set_order import ordering_lines
 
 
@@ -21,7 +22,7 @@ from isles.workers.learner.checks.set_order import ordering_lines
     ],
 )
 def test_code_that_takes_the_order_of_a_set_is_found(source):
-    assert ordering_lines(f"import torch\n{source}") == [2]
+    assert ordering_lines(ast.parse(f"import torch\n{source}")) == [2]
 
 
 @pytest.mark.parametrize(
@@ -36,7 +37,7 @@ def test_code_that_takes_the_order_of_a_set_is_found(source):
     ],
 )
 def test_other_uses_of_a_set_are_not(source):
-    assert ordering_lines(source) == []
+    assert ordering_lines(ast.parse(source)) == []
 
 
 @pytest.mark.long
@@ -44,7 +45,8 @@ def test_a_line_in_an_imported_module_is_named_and_the_order_follows_the_hash_se
     (tmp_path / "labels.py").write_text("def classes(names):\n    return list(set(names))\n")
     (tmp_path / "train.py").write_text(
         f"import labels, json, runpy\nfound = runpy.run_path({set_order.__file__!r})\n"
-        "print(found['set_order'](), found['find_ordered_set'](''))"
+        f"find_line = runpy.run_path({user_code.__file__!r})['find_line']\n"
+        "print(found['set_order'](), find_line(found['ordering_lines']))"
     )
     command = [sys.executable, "-S", str(tmp_path / "train.py")]
     first, again, other = (

@@ -4,7 +4,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from isles.workers.learner.loop.abandonment import is_unwinding
+from isles.workers.learner.loop.abandonment import is_unwinding, watch_caller
 
 
 def fail():
@@ -68,6 +68,7 @@ def test_only_an_exception_that_leaves_the_loop_is_a_crash(script):
     answers = []
 
     def loop():
+        watch_caller()
         try:
             yield
         except GeneratorExit:
