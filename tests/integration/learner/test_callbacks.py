@@ -291,6 +291,48 @@ def test_an_explicit_budget_counts_tokens_without_padding(script, scripts, make_
     assert joined.rates[-1] < 0.2 * max(joined.rates)
 
 
+def test_without_a_run_the_callback_changes_nothing(script, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    original = script(None).train(epochs=2, accumulation=3)
+    ported = script(None)
+    ported.callbacks = [ported.callback()]
+    ported.train(epochs=2, accumulation=3)
+    assert torch.equal(ported.values, original.values)
+    assert (ported.rates, ported.net.seen) == (original.rates, original.net.seen)
+    assert (ported.learner.num_steps, ported.learner.progress) == (len(original.rates), 1)
+
+
+def test_without_a_run_a_given_budget_still_ends_the_training(script, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    ported = script(None)
+    ported.callbacks = [ported.callback(budget=Budget(tokens=200))]
+    assert 200 <= ported.train(steps=1000).learner.tokens < 220
+    assert ported.rates[-1] < 0.2 * max(ported.rates)
+
+
+def test_a_private_site_goes_on_in_a_fixed_order_after_a_restart(script, scripts, make_cluster, tmp_path):
+    cluster, seen = make_cluster(), []
+    for _ in range(2):
+        site = script(cluster, stop_at=5, checkpoint_dir=tmp_path / "checkpoints", **PRIVATE)
+        is_lightning = isinstance(site, scripts.LightningScript)
+        order = {"loader": DataLoader(site.rows, 4)} if is_lightning else {"train_sampling_strategy": "sequential"}
+        with leaves_early():
+            seen += site.train(steps=100, **order).net.seen
+    assert seen == list(range(40))
+
+
+def test_a_later_callback_that_stops_drops_no_steps(scripts, make_cluster, tmp_path):
+    class Stop(scripts.transformers.TrainerCallback):
+        def on_epoch_end(self, args, state, control, **_):
+            control.should_training_stop = True
+
+    site = scripts.TransformersScript(tmp_path, make_cluster())
+    site.callbacks.append(Stop())
+    with leaves_early():
+        site.train(steps=100, eval_strategy="steps", eval_steps=5, save_steps=5, load_best_model_at_end=True)
+    assert site.learner.merged_progress == pytest.approx(site.learner.tokens / site.learner.record.budget.tokens)
+
+
 PRIVATE = {"size": 80, "private_data": True, "budget": Budget(tokens=10_000)}
 
 

@@ -1,7 +1,10 @@
 """A loop around `Learner.step` is refused if it goes by its own count of steps."""
 
+import signal
+
 import pytest
 from torch.optim import lr_scheduler as lr
+from torch.optim.swa_utils import SWALR
 
 from isles import Budget
 from isles.proto.errors import ScriptError
@@ -34,12 +37,54 @@ def test_a_rate_that_is_lowered_by_hand_is_refused(loop_cluster):
         train(start(loop_cluster), lambda step: 0.01 * (1 - step / 10_000))
 
 
+@pytest.mark.parametrize(
+    ("rate_at", "shown"),
+    [(lambda step: 0.01 * (1 - step / 10_000), range(20)), (lambda step: 0.01 if step < 10 else 0.001, [0])],
+    ids=["in every step", "once"],
+)
+def test_showing_the_progress_lifts_no_refusal(loop_cluster, rate_at, shown):
+    script, lines = start(loop_cluster), []
+
+    def show_and_set(step):
+        if step in shown:
+            lines.append((script.learner.progress, script.learner.merged_progress, script.learner.budget_reached))
+        return rate_at(step)
+
+    with pytest.raises(ScriptError, match="lowers its learning rate by hand"):
+        train(script, show_and_set)
+
+
+def test_a_drop_at_a_progress_passes(loop_cluster):
+    script = start(loop_cluster, tokens=100)
+    assert train(script, lambda _: 0.01 if script.learner.progress < 0.1 else 0.001) == 20
+    assert script.rate == 0.001
+
+
+def test_schedulers_that_the_script_steps_one_after_another_are_refused(loop_cluster):
+    def make(one):
+        return [lr.CosineAnnealingLR(one, 100), SWALR(one, 0.001)]
+
+    script = start(loop_cluster, 0, scheduler=make, scheduler_steps=100)
+    with pytest.raises(ScriptError, match="steps CosineAnnealingLR without SWALR.*SequentialLR"):
+        train(script, lambda _: script.scheduler[0].step() or script.rate, 3)
+
+
 @pytest.mark.parametrize("reason", ["alone", "warm-up", "progress", "own", "plateau"])
 def test_other_changes_of_the_rate_pass(loop_cluster, reason):
     options = {"own": {"scheduler_steps": "own"}, "plateau": {"scheduler": lr.ReduceLROnPlateau}}.get(reason, {})
     script = start(loop_cluster, int(reason != "alone"), **options)
     rates = {"warm-up": lambda step: step / 1000, "progress": lambda _: 0.01 * (1 - script.learner.progress)}
     assert train(script, rates.get(reason, lambda step: 0.01 * 0.9**step)) == 20
+
+
+def test_a_loop_that_is_stopped_beyond_the_end_of_its_run_is_refused_at_once(loop_cluster):
+    script = start(loop_cluster, tokens=20)
+    train(script, lambda _: 0.01)
+    until(lambda: script.learner.flush() and script.learner.is_finished, "the end")
+    script.learner.engine.signals.received = signal.SIGTERM
+    with pytest.raises(ScriptError, match="spent its budget, but this loop goes on"):
+        train(script, lambda _: 0.01, 1)
+    script.learner.engine.signals.received = 0
 
 
 def test_a_loop_that_ignores_the_end_of_its_run_is_refused(loop_cluster, monkeypatch):

@@ -63,6 +63,15 @@ def test_a_spent_budget_stays_spent_after_the_checkpoint_folder_is_emptied(train
     assert "continues after 5 noisy steps" in train.logged("info")["privacy.resumed"]
 
 
+def test_steps_that_a_script_takes_alone_are_counted(train, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    site = Site(tmp_path / "first", epsilon=epsilon_for(5), log=MagicMock())
+    with site.learner:
+        site.train()
+    assert len(site.batches) == 5
+    assert train(2) == 7
+
+
 def test_an_emptied_folder_keeps_the_count_of_a_site_with_another_name_and_more_rows(train, tmp_path):
     train(3)
     shutil.rmtree(tmp_path / "first")

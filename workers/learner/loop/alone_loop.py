@@ -59,6 +59,7 @@ class AloneLoop:
                 yield number
                 self._num_done, self._share = self._num_done + 1, 0.0
                 self._session.advance_to(self._num_done)
+                self._script.rates.follow()
 
     def _after_step(self, *_: object) -> None:
         self._session.view.num_steps += 1

@@ -5,6 +5,8 @@ import os
 import signal
 import subprocess
 import sys
+import threading
+from types import SimpleNamespace
 
 import pytest
 from torch.utils.data import DataLoader
@@ -68,6 +70,25 @@ def test_a_worker_that_cannot_filter_signals_leaves_the_process_group(monkeypatc
     shield_spawned_workers(loader)
     shield_spawned_workers(loader)
     assert next(iter(loader)) == (True, [0])
+
+
+@pytest.mark.parametrize(
+    ("source", "has_thread", "may_fork", "lasts"),
+    [
+        ("if __name__ == '__main__': train()", False, True, False),
+        ("if __name__ == '__main__': train()", True, False, False),
+        ("if __name__ == '__main__': set_start_method('forkserver')", False, False, False),
+        ("train()", True, True, True),
+    ],
+    ids=["default", "threads", "chosen", "no guard"],
+)
+def test_a_script_that_cannot_be_forked_keeps_forkserver(monkeypatch, tmp_path, source, has_thread, may_fork, lasts):
+    (path := tmp_path / "train.py").write_text(source)
+    monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__=str(path)))
+    threads = [threading.main_thread(), *[threading.Thread()] * has_thread]
+    monkeypatch.setattr(threading, "enumerate", lambda: threads)
+    monkeypatch.setattr(loader_signals.FORKING, "add", (added := []).append)
+    assert (loader_signals._may_fork.__wrapped__(), bool(added)) == (may_fork, lasts)
 
 
 @pytest.mark.parametrize(
