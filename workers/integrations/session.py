@@ -109,7 +109,8 @@ class FrameworkSession:
         self.validation = CallbackValidation(learner)
         self._can_validate = PRIVATE_SITES in learner.record.features or learner.record.shares_validation
         try:
-            start_averages()
+            if not engine.options.is_alone:
+                start_averages()
             claim_folders(engine, script.folders)
             recorded = learner.record.task_settings
             self.tokens_per_example = 0 if script.data is None else int(recorded.get(EXAMPLE_TOKENS) or 0)

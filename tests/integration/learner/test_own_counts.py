@@ -65,7 +65,7 @@ def test_schedulers_that_the_script_steps_one_after_another_are_refused(loop_clu
         return [lr.CosineAnnealingLR(one, 100), SWALR(one, 0.001)]
 
     script = start(loop_cluster, 0, scheduler=make, scheduler_steps=100)
-    with pytest.raises(ScriptError, match="steps CosineAnnealingLR without SWALR.*SequentialLR"):
+    with pytest.raises(ScriptError, match=r"steps CosineAnnealingLR without SWALR.*SequentialLR"):
         train(script, lambda _: script.scheduler[0].step() or script.rate, 3)
 
 
