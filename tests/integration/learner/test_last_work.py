@@ -1,4 +1,4 @@
-"""A loop that ends at `budget_reached` makes up for a peer's lost work, and no other loop is held up."""
+"""A loop that ends at `budget_reached` makes up for a peer's lost work, and no other step is held up."""
 
 import math
 import signal
@@ -23,10 +23,10 @@ class Pair:
     def __init__(self, cluster, own, peer, pool, stop):
         self.cluster, self.own, self.peer, self.pool, self.stop = cluster, own, peer, pool, stop
 
-    def fill_budget(self, *, is_reading=True):
+    def fill_budget(self):
         self.pool.submit(self.peer.train).result(WAIT_SECONDS)
         for _ in range(14):
-            assert not (is_reading and self.own.learner.budget_reached)
+            assert not self.own.learner.budget_reached
             self.own.train()
         self.pool.submit(self.peer.train, 5).result(WAIT_SECONDS)
         until(lambda: self.own.learner.progress == 1, "the peer's work")
@@ -96,14 +96,20 @@ def test_the_wait_ends_with_the_budget_reached(pair, monkeypatch, ending):
     until(lambda: not any(one.is_draining for one in pair.cluster.status().learners), "the end of the flush")
 
 
-@pytest.mark.parametrize("is_reading", [False, True])
-def test_a_script_that_polls_sees_the_budget_reached(pair, is_reading):
-    pair.fill_budget(is_reading=is_reading)
-    assert [pair.own.learner.budget_reached for _ in range(2)] == [not is_reading, True]
-
-
-def test_a_loop_that_counts_its_own_steps_does_not_wait(pair):
-    pair.fill_budget(is_reading=False)
-    pair.own.train()
+def test_the_budget_is_reached_after_the_next_call_and_not_by_reading_it(pair):
+    pair.fill_budget()
+    assert [pair.own.learner.budget_reached for _ in range(2)] == [False, False]
+    pair.own.learner.flush()
     assert pair.own.learner.budget_reached
-    assert not pair.cluster.status().totals.tokens_merged
+
+
+def test_a_loop_that_goes_on_does_not_wait_again(pair):
+    pair.fill_budget()
+    before = signal.signal(signal.SIGUSR1, lambda *_: None)
+    try:
+        pair.loop(lambda: signal.pthread_kill(main_thread().ident, signal.SIGUSR1))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    pair.own.train(2)
+    assert pair.own.learner.budget_reached
+    assert not pair.own.learner.is_finished
