@@ -15,10 +15,11 @@ import os
 import re
 import signal
 import sys
-import threading
 from collections.abc import Callable
-from functools import cache, partial
+from concurrent.futures import Executor
+from functools import partial
 from multiprocessing.util import register_after_fork
+from threading import Thread
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -54,22 +55,21 @@ def prefer_fork(loader: DataLoader[Any]) -> DataLoader[Any]:
     """
     # The first method is the default. Asking for the chosen one without `allow_none` would prevent a later choice.
     method = multiprocessing.get_start_method(allow_none=True) or multiprocessing.get_all_start_methods()[0]
-    if loader.num_workers and loader.multiprocessing_context is None and method == "forkserver" and _may_fork():
+    is_default = loader.multiprocessing_context is None and method == "forkserver"
+    if loader.num_workers and is_default and _may_fork(loader.dataset):
         loader.multiprocessing_context = "fork"
     return loader
 
 
-@cache
-def _may_fork() -> bool:
-    """Return False if the script has chosen `forkserver`, or has threads, which a forked worker would lack."""
-    path = getattr(sys.modules.get("__main__"), "__file__", None)
-    source = "".join(linecache.getlines(path or ""))
+def _may_fork(dataset: object) -> bool:
+    """Return False if the script has chosen `forkserver`, or may read through threads, which a fork would lack."""
+    main = vars(sys.modules["__main__"])
+    source = "".join(linecache.getlines(main.get("__file__") or ""))
     if source and "__name__" not in source:  # each worker would run the script again, also after its loop
-        FORKING.add(path)
+        FORKING.add(main["__file__"])
         return True
-    threads = {one for one in threading.enumerate() if not one.daemon} - {threading.current_thread()}
-    has_threads = bool(threads) and threading.main_thread() not in threads
-    return not (has_threads or re.search("[\"']forkserver", source))
+    shared = (*main.values(), *getattr(sys.modules.get(type(dataset).__module__), "__dict__", {}).values())
+    return not (re.search("[\"']forkserver", source) or any(issubclass(type(one), Executor | Thread) for one in shared))
 
 
 def shield_spawned_workers(loader: DataLoader[Any]) -> None:
@@ -107,7 +107,7 @@ def _filter_signals(_: object) -> None:
     """Run in each process that `multiprocessing` forks. Only a blocked signal reveals its sender to Python."""
     if _FILTERED and vars(multiprocessing.current_process()).get("_target") is loader_worker_loop:
         signal.pthread_sigmask(signal.SIG_BLOCK, _FILTERED)
-        threading.Thread(target=_obey_parent, args=(os.getppid(), set(_FILTERED)), name="signals", daemon=True).start()
+        Thread(target=_obey_parent, args=(os.getppid(), set(_FILTERED)), name="signals", daemon=True).start()
 
 
 def _obey_parent(parent: int, numbers: set[signal.Signals]) -> None:

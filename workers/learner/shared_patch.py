@@ -29,7 +29,7 @@ class SharedPatch[User]:
             if not self.users:
                 for name, wrapper in self._wrappers.items():
                     self._install(name, wrapper)
-            self.users += (user,)
+            self.users += () if any(one is user for one in self.users) else (user,)
 
     def remove(self, user: User) -> None:
         """Restore the functions if this was the last user. Idempotent."""

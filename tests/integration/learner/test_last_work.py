@@ -61,6 +61,7 @@ def pair(make_cluster, monkeypatch):
         cluster.make(budget=BUDGET, should_stop=stop.is_set) as own,
         ThreadPoolExecutor(1) as pool,
     ):
+        peer.learner.engine.options.step_awaits_peers = False
         yield Pair(cluster, own, peer, pool, stop)
 
 

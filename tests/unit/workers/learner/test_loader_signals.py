@@ -84,11 +84,11 @@ def test_a_worker_that_cannot_filter_signals_leaves_the_process_group(monkeypatc
 )
 def test_a_script_that_cannot_be_forked_keeps_forkserver(monkeypatch, tmp_path, source, has_thread, may_fork, lasts):
     (path := tmp_path / "train.py").write_text(source)
-    monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__=str(path)))
-    threads = [threading.main_thread(), *[threading.Thread()] * has_thread]
-    monkeypatch.setattr(threading, "enumerate", lambda: threads)
+    monkeypatch.setitem(
+        sys.modules, "__main__", SimpleNamespace(__file__=str(path), pool=has_thread and threading.Thread())
+    )
     monkeypatch.setattr(loader_signals.FORKING, "add", (added := []).append)
-    assert (loader_signals._may_fork.__wrapped__(), bool(added)) == (may_fork, lasts)
+    assert (loader_signals._may_fork([]), bool(added)) == (may_fork, lasts)
 
 
 @pytest.mark.parametrize(
