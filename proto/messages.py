@@ -1160,6 +1160,40 @@ class DrawConflict(Part):
     learner: Name
 
 
+class Lane(Part):
+    """The step numbers that a worker takes in an outage: evenly spaced stripes, between those of the others."""
+
+    first: Count
+    end: Count
+    width: Count
+    period: Annotated[int, Field(ge=1, le=COUNT_MAX)]
+
+    def stripe(self, number: int) -> tuple[int, int]:
+        """Return a stripe's first number, and the one after its last. It is empty beyond `end`."""
+        first = self.first + number * self.period
+        return min(first, self.end), min(first + self.width, self.end)
+
+    def stripe_from(self, number: int) -> tuple[int, int]:
+        """Return the stripe that has this step number, or else the next."""
+        return self.stripe(max(0, (number - self.first - self.width) // self.period + 1))
+
+
+class StepsUsed(Part):
+    """How far a worker's loop has come in its step numbers."""
+
+    serial: Count = 0
+    """That of the last ASK_STEPS whose block it has begun."""
+    last: Count = 0
+    """The number of its present pass."""
+    first: Count = 0
+    end: Count = 0
+    """The rest of its block or stripe lies from `first` to before this."""
+    lane: Lane | None = None
+    num_stripes: Count = 0
+    """The stripes of `lane` that it has begun since that block."""
+    num_rollbacks: Count = 0
+
+
 class Progress(Message):
     """Worker -> broker, every heartbeat: counters since this worker's incarnation began. Renews its leases."""
 
@@ -1206,6 +1240,8 @@ class Progress(Message):
     """The newest budget cut that the worker has heard of, or 0."""
     tokens_before_cut: Count = 0
     """`tokens` when it heard of that cut."""
+    steps_used: StepsUsed | None = None
+    """Set under `Learner.steps` and `Learner.epochs`."""
 
 
 class Alive(Message):
@@ -1246,8 +1282,6 @@ class Leave(Message):
     tag = 7
     untrained: Annotated[dict[Count, tuple[Count, Count]], Field(max_length=SHARDS_MAX)] = {}
     """Data shard -> the cursors between which this worker computed only NaN. Others should read that data again."""
-    unused_steps: Annotated[tuple[tuple[Count, Count], ...], Field(max_length=2)] = ()
-    """The blocks from STEPS_GRANTED, or their rests, that this worker's loop has not reached."""
     is_mismatch: bool = False
     """The worker has found that it does not match the run. It sends no details, since a site's may be private."""
 
@@ -1681,6 +1715,8 @@ class AskSteps(Message):
     """The end of the numbers."""
     rate_share: NotNegative | None = None
     """The script's present learning rate, divided by the one with which it created the optimizer."""
+    used: StepsUsed = StepsUsed()
+    """An earlier block that the worker has not begun is given out again."""
 
 
 class StepsGranted(Message):
@@ -1691,6 +1727,8 @@ class StepsGranted(Message):
     end: Count
     peer_rate_share: NotNegative | None = None
     """The newest `rate_share` of a request, unless it was this worker's."""
+    lane: Lane | None = None
+    """For an outage before the next block."""
 
 
 class Report(Message):
@@ -2010,6 +2048,7 @@ def pack_for_wire(message: Message) -> bytes:
 
 _FREQUENT: Final[tuple[type[Part], ...]] = (
     Heads, Head, LearnerInfo, Listing, Commit, MergeRecord, MergeInput, LearnerStats, AskSteps, StepsGranted, Shards,
+    Lane, StepsUsed,
     Alive, Workload, RunState, Scaling, Progress, LearnerReport, SyncCosts, Timing, Hint, Credit, Fetch,
     NewVersion, VersionInfo, SyncChoices, Row, Offer, Contribution, BlobRef,
 )  # fmt: skip

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from isles.proto.messages import AskHeads, Channel, Draws, Hello, Role, Shards, StepsGranted
+from isles.proto.messages import AskHeads, Channel, Draws, Hello, Role, Shards, StepsGranted, StepsUsed
 
 
 class Owner(NamedTuple):
@@ -53,6 +53,8 @@ class Session:
     """Its last SHARDS request that stated a shard count."""
     last_steps: tuple[int, StepsGranted] | None = None
     """The `serial` of its last ASK_STEPS, with the answer."""
+    steps_used: StepsUsed | None = None
+    """From its last PROGRESS."""
     last_news: AskHeads | None = None
     """An evaluator's last ASK_HEADS."""
     closed_ports: tuple[str, ...] = ()

@@ -1,28 +1,49 @@
-"""Give out the run's step numbers to the workers' loops, in consecutive blocks. Pure.
+"""Give out the run's step numbers to the workers' loops, in consecutive blocks and the lowest first. Pure.
 
-Without faults, each number goes to one worker. An outage leaves the counter behind the run, and lost work leaves it
-ahead. Each request says how far the run has come, which puts the counter right.
+Each number goes to one worker. Heartbeats say how far a worker is in its block, so the rest is given out again when
+it has left or died. In an outage, each worker counts on in a `Lane` of its own, and the numbers that it has passed
+over come next.
+
+The budget allows one pass for each number. Where numbers were repeated nevertheless, as many are skipped, so that the
+counter keeps up with the run. Lost work leaves passes to spare, which repeat the highest numbers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
 from pydantic import BaseModel, Field
 
+from isles.brokers.base.sessions import Session, Sessions
+from isles.brokers.core.free_numbers import Block, FreeNumbers
+from isles.brokers.core.membership import Membership
 from isles.brokers.store.index import Index
-from isles.proto.messages import AskSteps, StepsGranted
+from isles.proto.messages import COUNT_MAX, AskSteps, Lane, StepsGranted, StepsUsed
 
 STEP_COUNTER: Final = "step_counter"
 """Key of the index value that holds a `_Counter`."""
-RETURNED_MAX: Final = 256
-"""Blocks that departed workers have left unused. Further ones are skipped."""
+RETURNED_MAX: Final = 1024
+"""Free blocks below the counter. Older ones are skipped."""
+STRIPE_STEPS: Final = 16
+"""Optimizer steps in a stripe of a lane: enough to hide a round trip, and few enough for a warm-up."""
+SILENT_HEARTBEATS: Final = 3
+"""A worker that has missed this many may be counting in its lane. It is also the time to return after an outage."""
+
+
+class _Holder(BaseModel):
+    """A worker's last request, and the answer."""
+
+    incarnation: str
+    used: StepsUsed
+    serial: int
+    block: Block
+    lane: Lane
 
 
 class _Counter(BaseModel):
     next: int = 0
-    returned: list[tuple[int, int]] = Field(default_factory=list)
+    returned: list[Block] = Field(default_factory=list)
+    holders: dict[str, _Holder] = Field(default_factory=dict)
     num_rollbacks: int = 0
     rate_share: float | None = None
     rate_source: str = ""
@@ -32,39 +53,102 @@ class _Counter(BaseModel):
 class StepCounter:
     """The counter of a run. It is stored with each change."""
 
-    def __init__(self, index: Index) -> None:
-        self._index = index
+    def __init__(self, index: Index, membership: Membership, sessions: Sessions, heartbeat_seconds: float) -> None:
+        self._index, self._membership, self._sessions = index, membership, sessions
+        self._silent_seconds = SILENT_HEARTBEATS * heartbeat_seconds
+        self._missed_at: dict[str, float] = {}
+        """Holder -> when a request first found its lease expired."""
 
-    def take(self, ask: AskSteps, incarnation: str, num_rollbacks: int) -> StepsGranted:
-        """Return the lowest numbers that no worker has. The block is empty if all are given out."""
-        stored = self._read()
-        counter = stored.model_copy(deep=True)
-        if num_rollbacks != counter.num_rollbacks or not ask.done <= counter.next <= ask.done + ask.lead_max:
-            counter.next, counter.returned, counter.num_rollbacks = ask.done, [], num_rollbacks
-        is_returned = bool(counter.returned) and counter.returned[0][0] < ask.end
-        first, limit = counter.returned.pop(0) if is_returned else (counter.next, ask.end)
-        aligned = -(-(first + ask.count) // ask.multiple) * ask.multiple
-        end = max(first, min(aligned, limit, ask.end))
-        if not is_returned:
-            counter.next = end
-        elif end < limit:
-            counter.returned.insert(0, (end, limit))
-        peer_rate_share = None if counter.rate_source == incarnation else counter.rate_share
-        if ask.rate_share is not None:
-            counter.rate_share, counter.rate_source = ask.rate_share, incarnation
-        if counter != stored:  # an idle worker keeps asking
-            self._write(counter)
-        return StepsGranted(first=first, end=end, peer_rate_share=peer_rate_share)
-
-    def give_back(self, blocks: Sequence[tuple[int, int]]) -> None:
-        """Take back the numbers that a departing worker has not used."""
+    def take(self, ask: AskSteps, session: Session, num_rollbacks: int, now: float) -> StepsGranted:
+        """Return the lowest numbers that no worker has had. The block is empty if all are given out."""
         counter = self._read()
-        unused = [(first, end) for first, end in blocks if first < end <= counter.next]
-        counter.returned = sorted([*counter.returned, *unused])[-RETURNED_MAX:]
-        self._write(counter)
+        if num_rollbacks != counter.num_rollbacks:
+            counter.next, counter.returned, counter.holders, counter.num_rollbacks = ask.done, [], {}, num_rollbacks
+        free, is_exact = FreeNumbers(counter.returned, counter.next), not ask.lead_max
+        used = ask.used if ask.used.num_rollbacks == num_rollbacks else StepsUsed(num_rollbacks=num_rollbacks)
+        if session.id in counter.holders and counter.holders[session.id].incarnation == session.incarnation:
+            self._missed_at.pop(session.id, None)
+            _take_back(free, counter.holders.pop(session.id), used)
+        avoided = self._review(counter, free, now, is_exact=is_exact)
+        _remove_stripes(free, used)
+        if free.num_given > ask.done + ask.lead_max:
+            free.go_back_to(ask.done)
+        elif free.top < ask.end:  # otherwise only gaps are left, and the counter has kept up
+            free.skip_to(ask.done)
+        first, limit = free.lowest(ask.end, [] if is_exact else avoided)
+        end = min(-(-(first + ask.count) // ask.multiple) * ask.multiple, limit)
+        free.remove(first, end)
+        lane = _lane(counter, session.id, free.top, ask)
+        if first < end or used.first < used.end:
+            counter.holders[session.id] = _Holder(
+                incarnation=session.incarnation, used=used, serial=ask.serial, block=(first, end), lane=lane
+            )
+        peer_rate_share = None if counter.rate_source == session.incarnation else counter.rate_share
+        if ask.rate_share is not None:
+            counter.rate_share, counter.rate_source = ask.rate_share, session.incarnation
+        self._write(counter, free)
+        return StepsGranted(first=first, end=end, lane=lane, peer_rate_share=peer_rate_share)
+
+    def leave(self, now: float) -> None:
+        """Take back the numbers of a worker that has just left, since only its session says how far it came."""
+        counter = self._read()
+        free = FreeNumbers(counter.returned, counter.next)
+        self._review(counter, free, now, is_exact=False)
+        self._write(counter, free)
+
+    def _review(self, counter: _Counter, free: FreeNumbers, now: float, *, is_exact: bool) -> list[Lane]:
+        """Follow the holders' reports, and drop those that are gone. Return the lanes in which some may be counting."""
+        lanes, live = [], self._membership.live
+        for name, holder in list(counter.holders.items()):
+            session = self._sessions.find("worker", name, holder.incarnation)
+            used = holder.used
+            if session and session.steps_used and session.steps_used.num_rollbacks == counter.num_rollbacks:
+                used = max(used, session.steps_used, key=lambda one: (one.serial, one.num_stripes, one.last))
+            missed_at = self._missed_at.pop(name, now)
+            has_left = session is not None and session.has_left
+            has_expired = name not in live and (is_exact or now - missed_at > self._silent_seconds)
+            if has_left or has_expired or not self._membership.is_current(name, holder.incarnation):
+                _take_back(free, counter.holders.pop(name), used)
+                _remove_stripes(free, used)
+                free.add(used.first if has_left else used.last, used.end)  # a worker may die before it has saved
+                continue
+            if name not in live:
+                self._missed_at[name] = missed_at
+            _remove_stripes(free, used)
+            if used.lane is not None and used.num_stripes:
+                lanes.append(used.lane)
+            elif session is None or now - session.heard_at > self._silent_seconds:
+                lanes.append(holder.lane)
+        return [lane for lane in lanes if lane.width < lane.period]
 
     def _read(self) -> _Counter:
         return _Counter.model_validate_json(self._index.value(STEP_COUNTER) or b"{}")
 
-    def _write(self, counter: _Counter) -> None:
-        self._index.put_value(STEP_COUNTER, counter.model_dump_json().encode())
+    def _write(self, counter: _Counter, free: FreeNumbers) -> None:
+        counter.next, counter.returned = free.top, free.gaps[-RETURNED_MAX:]
+        value = counter.model_dump_json(exclude_defaults=True).encode()
+        if value != self._index.value(STEP_COUNTER):  # an idle worker keeps asking
+            self._index.put_value(STEP_COUNTER, value)
+
+
+def _take_back(free: FreeNumbers, holder: _Holder, used: StepsUsed) -> None:
+    """Free a holder's last block, unless it has begun that."""
+    if used.serial < holder.serial:
+        free.add(*holder.block)
+
+
+def _remove_stripes(free: FreeNumbers, used: StepsUsed) -> None:
+    if used.lane is not None:
+        for number in range(used.num_stripes)[-RETURNED_MAX:]:
+            free.remove(*used.lane.stripe(number))
+
+
+def _lane(counter: _Counter, learner: str, top: int, ask: AskSteps) -> Lane:
+    """Return a worker's lane. It begins after the blocks that the others may get before this one asks again."""
+    names = sorted({learner, *counter.holders})
+    width = STRIPE_STEPS * ask.multiple
+    period = width * len(names)
+    first = top + 2 * sum(end - begin for begin, end in (one.block for one in counter.holders.values()))
+    if len(names) > 1:
+        first += (names.index(learner) * width - first) % period
+    return Lane(first=min(first, ask.end), end=ask.end, width=min(width, COUNT_MAX), period=min(period, COUNT_MAX))

@@ -15,7 +15,6 @@ from isles.brokers.base.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.status import count_repeats
-from isles.brokers.core.step_counter import StepCounter
 from isles.brokers.monitoring.refusals import Client
 from isles.brokers.routing.budget import count_reported_work
 from isles.brokers.routing.fleet import renew_plan, review_fleet
@@ -259,7 +258,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     moved: list[Log] = []
     if session.role == "worker":
         membership.progress(session.id, message, state.now)
-        is_plan_due = membership.is_census_due
+        is_plan_due, session.steps_used = membership.is_census_due, message.steps_used
         count_repeats(state.index, session.incarnation, message)
         if not session.has_left:
             state.recorder.beat(session.id, message, state.now, state.unix, state.ending.final_unix)
@@ -325,8 +324,8 @@ def handle_leave(state: State, session: Session, arrival: MessageArrived, messag
         state.membership.leave(session.id)
         if message.untrained:
             state.membership.shards.take_back(session.id, message.untrained)
-        if message.unused_steps:
-            StepCounter(state.index).give_back(message.unused_steps)
+        if session.steps_used is not None:
+            state.step_counter.leave(state.now)
     if session.role == "outer":
         state.leases.release(session.id, session.incarnation)
     if session.role == "relay":
@@ -354,7 +353,7 @@ def handle_ask_steps(state: State, session: Session, arrival: MessageArrived, me
     """Handle ASK_STEPS: give out the next block of step numbers."""
     assert state.record is not None
     if session.last_steps is None or session.last_steps[0] < message.serial:  # otherwise it is a retransmission
-        granted = StepCounter(state.index).take(message, session.incarnation, len(state.record.rollbacks))
+        granted = state.step_counter.take(message, session, len(state.record.rollbacks), state.now)
         session.last_steps = message.serial, granted
     return reply(arrival, session.last_steps[1])
 

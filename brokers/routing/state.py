@@ -25,6 +25,7 @@ from isles.brokers.core.rollback_points import PointKeeper
 from isles.brokers.core.site_epoch import SiteEpoch
 from isles.brokers.core.site_reports import SiteReports
 from isles.brokers.core.sites import Sites
+from isles.brokers.core.step_counter import StepCounter
 from isles.brokers.core.validations import Validations
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.draws import DrawComparison
@@ -145,6 +146,7 @@ class State:
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
         self.remote_logs = RemoteLogs(self.alerts, self.refusals, self.recorder)
         self.ending = Ending(self.index, self.membership, settings, now)
+        self.step_counter = StepCounter(self.index, self.membership, self.sessions, settings.heartbeat_seconds)
         self.points = PointKeeper(self.index, settings, self.damaged)
         self.validations = Validations(self.index, settings.early_stopping_patience)
         self.is_best_kept = False

@@ -1,19 +1,20 @@
 """`Learner.steps` gives a script the run's step numbers, and a last pass on the final weights."""
 
 import math
+import threading
 from contextlib import suppress
-from itertools import count, pairwise
+from itertools import count
 
 import pytest
 import torch
 from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader
 
-from isles import Budget
+from isles import Budget, Learner
 from isles.proto.errors import ScriptError, UsageError
 from isles.proto.messages import Finish, LowerBudget, RaiseBudget
 from support.loop_scripts import Script, are_equal, loader, together
-from support.wait import until
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.long
 
@@ -138,9 +139,38 @@ def test_an_outage_neither_stops_the_numbers_nor_leaves_them_behind(loop_cluster
         elif step == 140:
             loop_cluster.start_broker()
     assert seen[:141] == list(range(141))
-    assert all(before <= after for before, after in pairwise(seen))
-    assert len(seen) <= 401
-    assert seen[-2] >= 390
+    assert seen == list(range(400))
+
+
+def test_an_outage_of_several_workers_skips_no_number(loop_cluster):
+    pace, kill, start = (
+        threading.Barrier(2, act) for act in (None, loop_cluster.kill_broker, loop_cluster.start_broker)
+    )
+
+    def run(script, meet):
+        seen, num_alone = [], 0
+        for step in script.learner.steps(1000):
+            meet()
+            script.train()
+            seen.append(step)
+            num_alone += not script.learner.engine.view.is_connected
+            if len(seen) <= 40:
+                pace.wait(WAIT_SECONDS)
+            if len(seen) == 40:
+                kill.wait(WAIT_SECONDS)
+            if num_alone == 10:
+                num_alone += 1
+                start.wait(WAIT_SECONDS)
+        return seen[:-1]
+
+    first, second = together([Script(loop_cluster, name) for name in "ab"], run)
+    assert sorted(first + second) == list(range(999))
+
+
+def test_a_range_beyond_any_budget_is_refused():
+    model = Script()
+    with pytest.raises(ScriptError, match="too long for a run's budget"):
+        Learner(model.model, model.optimizer, connect=lambda: None).steps(2**62)
 
 
 @pytest.mark.parametrize(

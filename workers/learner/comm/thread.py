@@ -55,6 +55,7 @@ from isles.proto.messages import (
     Shards,
     ShardsLeased,
     StepsGranted,
+    StepsUsed,
     Welcome,
 )
 from isles.proto.observability.logs import Logger
@@ -160,8 +161,8 @@ class CommThread:
         """The field of LEAVE. Set by the training thread before `stop`."""
         self.step_block: tuple[int, StepsGranted] | None = None
         """The `serial` of the last ASK_STEPS that was answered, with the answer."""
-        self.unused_steps: tuple[int, int, int] = 0, 0, 0
-        """The `serial` of the block that the loop is in, and its rest. Set by the training thread."""
+        self.steps_used: StepsUsed | None = None
+        """The field of PROGRESS. Set by the training thread."""
         self.is_validating = False
         """Set by the training thread while it validates the global model."""
         self.unanswered_report: Report | None = None
@@ -333,15 +334,8 @@ class CommThread:
                     self._ask_heads()
                 case LeaveRun():
                     self._reporter.send()
-                    self._connection.ask(Leave(untrained=self.untrained, unused_steps=self._unused_blocks()))
+                    self._connection.ask(Leave(untrained=self.untrained))
         self._contribute()
-
-    def _unused_blocks(self) -> tuple[tuple[int, int], ...]:
-        serial, first, end = self.unused_steps
-        blocks = [(first, end)]
-        if self.step_block is not None and self.step_block[0] > serial:
-            blocks.append((self.step_block[1].first, self.step_block[1].end))
-        return tuple(block for block in blocks if block[0] < block[1])
 
     # ---------------------------------------------------------------------------------------------------- contributing
 
@@ -620,7 +614,7 @@ class CommThread:
         return max(0.0, due - self._clock.now())
 
     def _counters(self) -> Progress:
-        return self._progress().changed(is_validating=self.is_validating)
+        return self._progress().changed(is_validating=self.is_validating, steps_used=self.steps_used)
 
     def _run_timers(self) -> None:
         self._reporter.beat()

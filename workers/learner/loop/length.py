@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from isles.proto.errors import ScriptError
-from isles.proto.run.record import Budget, RunRecord
+from isles.proto.run.record import BUDGET_MAX, Budget, RunRecord
 from isles.proto.runtime.advice import advised
 from isles.workers.learner.comm.new_run import NewRun
 
@@ -28,6 +28,13 @@ class Length:
     numbers: range
     work: int = 1
     """What each number counts for in the budget: one step, or the examples of an epoch."""
+
+    def __post_init__(self) -> None:
+        if (self.numbers.stop - self.numbers.start) * self.work > BUDGET_MAX:
+            raise ScriptError(
+                f"{self._call} is too long for a run's budget. Give the loop fewer {self.kind}. To train until a "
+                "condition holds, use a generous number and call learner.finish()."
+            )
 
     def for_new_run(self, new_run: NewRun, given: Budget | None) -> NewRun:
         """Give a new run this length. `given` is the budget from the arguments or the environment."""

@@ -40,7 +40,7 @@ class StepLoop(RunLoop):
         try:
             while self.needs_work():
                 if (taken := self.numbers.take(self.passes.accumulation)) is None:
-                    if self.idle():
+                    if self.idle() and engine.view.is_connected:
                         self.numbers.go_back()
                     continue
                 self._taken = taken

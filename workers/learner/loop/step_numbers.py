@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from isles.proto.messages import AskSteps, StepsGranted, Workload
+from isles.proto.messages import AskSteps, Lane, StepsGranted, StepsUsed, Workload
 from isles.workers.learner.data.leased_batches import await_answer
 from isles.workers.learner.engine import Engine
 
@@ -48,9 +48,10 @@ class StepNumbers:
         self._block = range(0)
         self._size, self._size_min = 0, BLOCK_MIN
         self._asked: AskSteps | None = None
-        self._serial = self._block_serial = self._last = 0
+        self._serial = self._last = 0
+        self._used = StepsUsed(num_rollbacks=len(engine.record.rollbacks))
+        self._lane: Lane | None = None
         self._is_answer_stale = self._goes_back = False
-        self._num_rollbacks = len(engine.record.rollbacks)
         self._at_start = engine.view.work_done, engine.view.tokens
 
     @property
@@ -64,24 +65,27 @@ class StepNumbers:
         return self._last / self._scale / self._engine.record.budget.amount
 
     def take(self, accumulation: int) -> int | None:
-        """Return the next number, or None if all are given out. It waits for the broker, but not in an outage.
+        """Return the next number, or None if the others have all that are left. It waits for the broker, but not in an outage.
 
         Args:
             accumulation: The passes in one optimizer step.
         """
-        if (num_rollbacks := len(self._engine.record.rollbacks)) != self._num_rollbacks:
-            self._num_rollbacks, self._block, self._is_answer_stale = num_rollbacks, range(0), True
+        if (num_rollbacks := len(self._engine.record.rollbacks)) != self._used.num_rollbacks:
+            self._used, self._lane = StepsUsed(num_rollbacks=num_rollbacks), None
+            self._block, self._is_answer_stale = range(0), True
         while not (self._block and self._block[0] < self.end):  # a lowered budget may end it early
             if self._asked is None:
                 self._ask(accumulation)
             if (granted := self._await_block()) is None:
-                self._is_answer_stale = True
-                self._last = min(self.end - 1, max(self._last + self._stride, self._done))
-                return self._last
-            if self._adopt(granted) and not (self._block and self._block[0] < self.end):
+                self._begin_stripe()
+            elif not self._adopt(granted):
+                continue
+            if not (self._block and self._block[0] < self.end):
                 return None
         self._last, self._block = self._block[0], self._block[1:]
-        self._engine.note_unused_steps(self._block_serial, self._block)
+        self._used = self._used.changed(last=self._last, first=self._last + self._stride, end=self._block.stop)
+        if self._engine.is_leader:
+            self._engine.parts.comm_thread.steps_used = self._used
         if self._asked is None and len(self._block) <= self._size // 2:
             self._ask(accumulation)
         return self._last
@@ -93,6 +97,14 @@ class StepNumbers:
     @property
     def _done(self) -> int:
         return math.floor(self._engine.view.work_done * self._scale)
+
+    def _begin_stripe(self) -> None:
+        """Count on without the broker. Its pending answer may have the same numbers."""
+        width, number = BLOCK_MIN * self._stride, self._used.num_stripes
+        self._lane = self._lane or Lane(first=self._done, end=max(0, self.end), width=width, period=width)
+        self._block = range(*self._lane.stripe(number), self._stride)
+        if self._block:
+            self._used, self._is_answer_stale = self._used.changed(lane=self._lane, num_stripes=number + 1), True
 
     def _ask(self, accumulation: int) -> None:
         engine, done = self._engine, self._done
@@ -112,6 +124,7 @@ class StepNumbers:
             lead_max=0 if is_exact else math.ceil(unmerged + in_blocks + RUN_SHARE_MAX * self.end),
             end=max(0, self.end),
             rate_share=self._rate_share(),
+            used=self._used,
         )
         self._is_answer_stale = self._goes_back = False
         engine.request_steps(self._asked)
@@ -142,8 +155,10 @@ class StepNumbers:
         """Take an answer. Return False if it is from before an outage or a rollback."""
         asked, self._asked = self._asked, None
         assert asked is not None
-        self._block_serial = self._serial
-        self._block = range(0) if self._is_answer_stale else range(granted.first, granted.end, self._stride)
+        if self._is_answer_stale:
+            return False
+        self._block, self._lane = range(granted.first, granted.end, self._stride), granted.lane
+        self._used = StepsUsed(serial=self._serial, num_rollbacks=self._used.num_rollbacks)
         if granted.peer_rate_share is not None and self._block:
             self._on_peer_rate(asked.rate_share, granted.peer_rate_share)
-        return not self._is_answer_stale
+        return True

@@ -4,7 +4,8 @@ from itertools import count
 
 import pytest
 
-from isles.proto.messages import AskSteps, Leave
+from isles.brokers.core.step_counter import STEP_COUNTER
+from isles.proto.messages import AskSteps, Leave, Progress, StepsUsed
 
 SERIALS = count(1)
 
@@ -17,11 +18,20 @@ def peer(broker, worker):
 
 
 def ask(size, **fields):
-    return AskSteps(**{"serial": next(SERIALS), "count": size, "lead_max": 100, "end": 1000, **fields})
+    serial = next(SERIALS)
+    used = StepsUsed(serial=serial - 1)
+    return AskSteps(**{"serial": serial, "count": size, "lead_max": 100, "end": 1000, "used": used, **fields})
 
 
 def block(client, size, **fields):
     granted = client.ask(ask(size, **fields))
+    return range(granted.first, granted.end)
+
+
+def begin(client, size, at):
+    """Take a block, and report a pass in it."""
+    granted = client.ask(request := ask(size))
+    client.ask(Progress(steps_used=StepsUsed(serial=request.serial, last=at, first=at + 1, end=granted.end)))
     return range(granted.first, granted.end)
 
 
@@ -59,9 +69,57 @@ def test_the_counter_goes_back_after_lost_work(worker):
 
 
 def test_the_unused_numbers_of_a_departed_worker_come_first(worker, peer):
-    assert [block(worker, 10), block(peer, 2)] == [range(10), range(10, 12)]
-    worker.ask(Leave(unused_steps=((4, 10),)))
+    assert [begin(worker, 10, at=3), block(peer, 2)] == [range(10), range(10, 12)]
+    worker.ask(Leave())
     assert [block(peer, 4) for _ in range(3)] == [range(4, 8), range(8, 10), range(12, 16)]
+
+
+def test_a_restarted_worker_goes_on_with_the_pass_in_which_it_died(broker, worker):
+    begin(worker, 10, at=3)
+    again = broker.client("worker", worker.id, "d1" * 8)
+    again.join()
+    assert block(again, 4) == range(3, 7)
+
+
+def test_the_numbers_of_an_expired_worker_come_next(broker, worker, peer):
+    begin(worker, 10, at=3)
+    blocks = []
+    for _ in range(2):
+        peer.ask(Progress())
+        broker.advance(broker.settings.learner_lease_seconds * 0.6)
+    for _ in range(2):
+        blocks.append(block(peer, 4))
+        broker.advance(4 * broker.settings.heartbeat_seconds)
+    assert blocks == [range(10, 14), range(3, 7)], "it has a moment to return, as after a pause of the broker"
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_after_an_outage_each_number_still_goes_to_one_worker(broker, worker, peer, is_restarted):
+    seen, reports = [], []
+    for client in (worker, peer):
+        seen += block(client, 8)
+    for client, num_stripes in ((worker, 2), (peer, 5)):
+        granted = client.ask(request := ask(8))
+        seen += range(granted.first, granted.end)
+        seen += [one for number in range(num_stripes) for one in range(*granted.lane.stripe(number))]
+        reports.append(StepsUsed(serial=request.serial, lane=granted.lane, num_stripes=num_stripes))
+    if is_restarted:
+        broker.restart()
+    else:
+        broker.advance(4 * broker.settings.heartbeat_seconds)
+    for client, used in zip((worker, peer), reports, strict=True):  # the peer returns late
+        client.join()
+        block(client, 8, used=used, lead_max=1000)  # requested in the outage, and therefore dropped
+        seen += block(client, 8, used=used, lead_max=1000)
+        seen += [one for _ in range(8) for one in block(client, 8, lead_max=1000)]
+    assert sorted(seen) == list(range(len(seen)))
+
+
+def test_a_counter_of_release_0_14_goes_on(broker, worker):
+    with broker.index.transaction():
+        stored = b'{"next":40,"returned":[[4,10]],"num_rollbacks":0,"rate_share":0.5,"rate_source":"c1"}'
+        broker.index.put_value(STEP_COUNTER, stored)
+    assert [block(worker, 8, done=30) for _ in range(2)] == [range(4, 10), range(40, 48)]
 
 
 def test_a_worker_hears_the_rate_of_another_once(worker, peer):
