@@ -265,11 +265,6 @@ class Engine:
         if self.is_leader:
             self.parts.comm_thread.submit(ask)
 
-    def note_unused_steps(self, serial: int, numbers: range) -> None:
-        """Record which numbers of the answer to a request this worker would give back if it left now."""
-        if self.is_leader:
-            self.parts.comm_thread.unused_steps = serial, numbers.start, numbers.stop
-
     def offer_sample(self, sample: dict[str, str]) -> None:
         """Have the next shard request carry this sample of the data, and fetch `first_sample`."""
         if self.is_leader:
