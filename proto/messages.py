@@ -10,10 +10,10 @@ Golden byte vectors in `tests/conformance` pin all of this. Tags are never reuse
 
     client -> broker, control     HELLO INIT PROGRESS OFFER UPLOAD ASK_VERSION ASK_HEADS LEASE LIST SETTLE COMMIT
                                   CHECKPOINT ASK_HISTORY SHARDS ASK_STEPS REPORT ASK_STATUS LEAVE PARDON RAISE_BUDGET
-                                  LOWER_BUDGET CHANGE_RATE FINISH RELAY_BEAT OTHER_RELEASE
+                                  LOWER_BUDGET CHANGE_RATE FINISH CLAIM_BEST RELAY_BEAT OTHER_RELEASE
     broker -> client, control     WELCOME INITIALISED ALIVE GRANT ACCEPTED STORED EXPIRED MERGED REJECTED FENCED
                                   RETRY_AFTER VERSION HEADS LEASED LISTING SETTLED COMMITTED STALE HISTORY
-                                  SHARDS_LEASED STEPS_GRANTED DONE STATUS RELAY_ALIVE NEW_VERSION HINT ERROR
+                                  SHARDS_LEASED STEPS_GRANTED OUTSCORED DONE STATUS RELAY_ALIVE NEW_VERSION HINT ERROR
     relay -> client, control          RECEIPT, and all broker replies
     client -> broker, bulk        CHUNK CREDIT FETCH; OFFER and UPLOAD with their whole payload
     broker -> client, bulk        CHUNK CREDIT; NEW_VERSION with its update's first chunk; immediate replies
@@ -99,6 +99,8 @@ METRICS_MAX: Final = 34
 METRIC_NAME_MAX: Final = 64
 METRIC_VALUE_MAX: Final = 1e38
 """Larger metric values count as infinite, so that sums and float32 consumers cannot overflow."""
+SCORES_MAX: Final = 32
+"""Metrics whose best score a run or a private site keeps. Each is in every ALIVE."""
 SCRIPT_SETTINGS_MAX: Final = 512
 SCRIPT_TEXT_MAX: Final = 200
 """With `SCRIPT_SETTINGS_MAX`, room for a long command line, the values in config files and the digests of files."""
@@ -140,6 +142,10 @@ MetricName = Annotated[str, Field(max_length=METRIC_NAME_MAX)]
 MetricValue = Annotated[float, Field(ge=-METRIC_VALUE_MAX, le=METRIC_VALUE_MAX)]
 Metrics = Annotated[dict[MetricName, MetricValue | None], Field(max_length=METRICS_MAX)]
 """Values by name. None stands for NaN or infinity."""
+ScoreName = Annotated[str, Field(max_length=METRIC_NAME_MAX + 4)]
+"""`min` or `max`, a space, and the name of a metric."""
+Scores = Annotated[dict[ScoreName, float], Field(max_length=SCORES_MAX)]
+"""The best `score` of CLAIM_BEST for each `metric`."""
 ScriptText = Annotated[str, Field(max_length=SCRIPT_TEXT_MAX)]
 Role = Literal["worker", "outer", "evaluator", "operator", "relay"]
 RowState = Literal["pending", "merged", "rejected"]
@@ -1101,6 +1107,8 @@ class Welcome(Message):
     """Set for a worker of a run with step scaling."""
     validates_for_site: bool = True
     """As in ALIVE."""
+    best_scores: Scores = {}
+    """As in ALIVE."""
 
 
 class Init(Message):
@@ -1274,6 +1282,8 @@ class Alive(Message):
     """If set, the receiver must stop."""
     sent_at: float = 0.0
     """The broker's monotonic time in seconds. With that of NEW_VERSION, it gives the time of a download."""
+    best_scores: Scores = {}
+    """For a worker: those of the run or, with private data, of its site."""
 
 
 class Leave(Message):
@@ -1731,6 +1741,24 @@ class StepsGranted(Message):
     """For an outage before the next block."""
 
 
+class ClaimBest(Message):
+    """Worker -> broker: store a score if it is the best, for `Learner.is_best`. Answered by DONE or OUTSCORED.
+
+    With private data, each site has its own. A repeated request gets DONE again, unless the score was beaten since.
+    """
+
+    tag = 73
+    metric: ScoreName
+    score: float
+    """Lower is better, so that of a `max` metric is negated."""
+
+
+class Outscored(Message):
+    """Broker -> worker: another score is at least as good."""
+
+    tag = 74
+
+
 class Report(Message):
     """Evaluator or worker -> broker: a metric of the global parameters at these versions. Answered by DONE."""
 
@@ -1836,6 +1864,8 @@ class Status(Versioned):
     """Set while early stopping has ended the run."""
     ended_progress: Share | None = None
     """The completed fraction of the budget, while FINISH has ended the run."""
+    ended_by_worker: NameOrNone = ""
+    """The worker that sent that FINISH. Empty if an operator did."""
     store_id: Annotated[str, Field(max_length=64)] = ""
     """As `store` in WELCOME."""
     replaced_stores: Annotated[tuple[Token, ...], Field(max_length=REPLACED_STORES_MAX, fail_fast=True)] = ()
@@ -1906,7 +1936,10 @@ class ChangeRate(Message):
 
 
 class Finish(Message):
-    """Operator -> broker: end the run short of its budget, unless it has ended. Answered by DONE. Idempotent."""
+    """Operator or worker -> broker: end the run short of its budget, unless it has ended. Answered by DONE.
+
+    It is idempotent. A worker cannot end a run with private data.
+    """
 
     tag = 62
 
@@ -2021,7 +2054,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Chunk, Credit, Fetch,
         AskVersion, VersionReply, NewVersion, AskHeads, Heads, AskHistory, History,
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
-        Shards, ShardsLeased, AskSteps, StepsGranted,
+        Shards, ShardsLeased, AskSteps, StepsGranted, ClaimBest, Outscored,
         Report, Done, AskStatus, Status, Pardon, RaiseBudget, ChangeRate,
         Hint, Error, Finish, LowerBudget, OtherRelease,
         Receipt, RelayBeat, RelayAlive,

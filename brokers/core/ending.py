@@ -8,7 +8,8 @@ together with the budget, so that it survives a restart and lapses when the budg
 
 A run is also finished while every site has spent its privacy budget. That lapses when a site joins that can train.
 Early stopping finishes it in the same way, until the broker starts with a larger patience or after a rollback.
-An operator can finish it at any time. That lasts until it is given a budget again, or is rolled back.
+An operator or a script can finish it at any time, which is stored as the operator's end. That lasts until the run is
+given a budget again, or is rolled back.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from pydantic import BaseModel, ValidationError
 from isles.brokers.base.events import Log
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.membership import Membership, Presence
+from isles.brokers.core.status import ENDED_BY_WORKER
 from isles.brokers.core.validations import stored_validations
 from isles.brokers.store.index import Index
 from isles.proto.messages import RunState, VersionInfo
@@ -167,13 +169,16 @@ class Ending:
         """Return the merged share of the budget."""
         return _progress(record, self.heads)
 
-    def finish_now(self, record: RunRecord, operator: str, now: float) -> list[Log]:
-        """End the run at an operator's request, unless it has ended for a reason that cannot lapse."""
-        if self.reason in ("budget", "operator"):
+    def finish_now(self, record: RunRecord, sender: str, now: float, *, is_worker: bool = False) -> list[Log]:
+        """End the run, unless it has ended. An operator also replaces a reason that could lapse."""
+        if self.reason in ("budget", "operator") or (is_worker and self.is_finished):
             return []
         end = self._end or self._begin_end(record, now)
         self._put(end.model_copy(update={"is_ended_by_operator": True}))
-        return [Log("info", "run.ended_by_operator", {"num_learners": len(end.learners), "operator": operator})]
+        self._index.put_value(ENDED_BY_WORKER, sender.encode() if is_worker else b"")
+        if is_worker:
+            return [Log("info", "run.ended_by_worker", {"num_learners": len(end.learners), "learner": sender})]
+        return [Log("info", "run.ended_by_operator", {"num_learners": len(end.learners), "operator": sender})]
 
     def reopen(self) -> None:
         """Return to training. Call in the transaction that raises the budget."""

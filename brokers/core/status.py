@@ -41,6 +41,8 @@ REPORTS_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
 BYTES_DOWN_COUNTER: Final = "bytes_down"
 EXAMPLES_REPEATED_COUNTER: Final = "examples_repeated"
 TOKENS_REPEATED_COUNTER: Final = "tokens_repeated"
+ENDED_BY_WORKER: Final = "ended_by_worker"
+"""Key of the index value that names the worker whose FINISH was the last to take effect. Empty for an operator."""
 
 
 def make_status(
@@ -93,11 +95,12 @@ def make_status(
     )
 
 
-def with_end(status: Status, record: RunRecord, state: RunState) -> Status:
+def with_end(status: Status, index: Index, record: RunRecord, state: RunState) -> Status:
     """Add the run's state. A run that has ended is shown as complete, so that whatever waits for its end goes on."""
     status = status.changed(run_state=state)
     if state.is_ended_by_operator:
-        return status.changed(progress=1.0, ended_progress=status.progress)
+        worker = (index.value(ENDED_BY_WORKER) or b"").decode()
+        return status.changed(progress=1.0, ended_progress=status.progress, ended_by_worker=worker)
     if not state.is_stopped_early:
         return status.changed(progress=1.0) if state.is_privacy_spent else status
     stretch = ""

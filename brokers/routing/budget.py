@@ -217,5 +217,9 @@ def _changed(record: RunRecord, session: Session, action: str, changes: Mapping[
 def handle_finish(state: State, session: Session, arrival: MessageArrived, _message: Finish) -> list[Instruction]:
     """Handle FINISH: store the end, which workers learn from the answer to their next heartbeat."""
     assert state.record is not None
-    logs = state.ending.finish_now(state.record, session.id, state.now)
+    is_worker = session.role == "worker"
+    if is_worker and state.record.has_private_data:
+        text = f"Worker {session.id} cannot end a run with private data for the other sites. An operator can."
+        return respond(arrival, Error(code="bad-message", text=text))
+    logs = state.ending.finish_now(state.record, session.id, state.now, is_worker=is_worker)
     return [*reply(arrival, Done()), *logs, *state.review_ending()]

@@ -206,6 +206,7 @@ def _welcome(state: State, session: Session) -> Welcome:
         sites_awaited=state.sites.num_awaited if state.has_sites else 0,
         scaling=state.membership.scaling if _shares_scaling(state, session) else None,
         validates_for_site=_validates_for_site(state, session, is_offered=True),
+        best_scores=state.best_scores.of(state.private_site(session.id)) if is_worker else {},
     )
 
 
@@ -296,6 +297,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         outage="transfers" if session.id in membership.blocked else membership.outage,
         draw_conflict=draw_conflict,
         sent_at=state.now,
+        best_scores=state.best_scores.of(state.private_site(session.id)) if session.role == "worker" else {},
     )
     return [*reply(arrival, alive), *moved, *ended]
 

@@ -14,7 +14,19 @@ from isles.brokers.base.replies import log, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.routing.state import State
 from isles.brokers.store.index import QuarantineState, StoredRow
-from isles.proto.messages import Done, Error, Message, Offer, Pardon, Settle, Shards, Upload, WarningInfo
+from isles.proto.messages import (
+    ClaimBest,
+    Done,
+    Error,
+    Finish,
+    Message,
+    Offer,
+    Pardon,
+    Settle,
+    Shards,
+    Upload,
+    WarningInfo,
+)
 from isles.proto.observability.alert import Alert
 from isles.proto.runtime.advice import advised
 
@@ -22,7 +34,7 @@ REASON_MAX: Final = 1000
 """Characters of the outer's rejection reason to quote in messages."""
 LOST: Final = "lost"
 """Rejection kind for a payload that the store lost. It does not count against the learner."""
-BLOCKED_MESSAGES: Final[frozenset[type[Message]]] = frozenset({Offer, Shards, Upload})
+BLOCKED_MESSAGES: Final[frozenset[type[Message]]] = frozenset({Offer, Shards, Upload, ClaimBest, Finish})
 """Messages refused from a quarantined learner. Reading remains allowed."""
 
 

@@ -25,6 +25,7 @@ from isles.proto.messages import (
     AskHistory,
     AskStatus,
     AskVersion,
+    ClaimBest,
     Done,
     Error,
     Heads,
@@ -142,6 +143,11 @@ def _handle_site_report(state: State, session: Session, arrival: MessageArrived,
     return [*reply(arrival, Done()), state.hint("report"), *state.review_validations()]
 
 
+def handle_claim_best(state: State, session: Session, arrival: MessageArrived, message: ClaimBest) -> list[Instruction]:
+    """Handle CLAIM_BEST: judge a score, and store it if it is the best."""
+    return respond(arrival, state.best_scores.claim(state.private_site(session.id), session.incarnation, message))
+
+
 def _reporter(session: Session) -> str:
     return f"the key {session.key_name}" if session.key_name else "all clients together"
 
@@ -169,7 +175,7 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
     )
     status = status.changed(store_id=state.store, best=state.points.with_round(state.record, state.validations.best))
     if state.record is not None and (run_state := state.run_state) is not None:
-        status = with_end(status, state.record, run_state)
+        status = with_end(status, state.index, state.record, run_state)
         alert = state.validations.problem(state.record, status.totals.tokens_merged, status.totals.rounds_committed)
         if alert and not run_state.is_stopped_early:
             warning = alert.info("patience.ineffective", "", state.unix - status.uptime_seconds)

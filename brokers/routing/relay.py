@@ -22,8 +22,10 @@ from isles.proto.messages import (
     AskHistory,
     AskSteps,
     AskVersion,
+    ClaimBest,
     Error,
     Fenced,
+    Finish,
     Init,
     KeyInfo,
     Leave,
@@ -39,7 +41,7 @@ from isles.proto.messages import (
 from isles.proto.run.ids import ContributionId
 
 PROXIED_MESSAGES: Final[frozenset[type[Message]]] = frozenset(
-    {Init, Progress, Leave, Shards, AskSteps, AskVersion, AskHeads, AskHistory, Report}
+    {Init, Progress, Leave, Shards, AskSteps, AskVersion, AskHeads, AskHistory, Report, ClaimBest, Finish}
 )
 """Messages that a relay may proxy in a client's session. Payload transfers use the relay's own session, and PARDON
 must be sent directly to the home broker.

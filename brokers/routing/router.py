@@ -64,6 +64,7 @@ from isles.brokers.routing.queries import (
     handle_ask_history,
     handle_ask_status,
     handle_ask_version,
+    handle_claim_best,
     handle_report,
 )
 from isles.brokers.routing.refusal import handle_key_denied, handle_other_release
@@ -90,6 +91,7 @@ from isles.proto.messages import (
     Channel,
     Checkpoint,
     Chunk,
+    ClaimBest,
     Commit,
     Credit,
     Error,
@@ -154,6 +156,7 @@ HANDLERS: Final[dict[type[Message], Handler]] = {
     AskHeads: Handler(_CLIENT, handle_ask_heads, needs_run=False),
     AskHistory: Handler(_CLIENT, handle_ask_history),
     Report: Handler(_OBSERVER | _WORKER, handle_report),
+    ClaimBest: Handler(_WORKER, handle_claim_best),
     Lease: Handler(_OUTER, handle_lease),
     List: Handler(_OUTER, handle_list),
     Settle: Handler(_OUTER, handle_settle),
@@ -163,7 +166,7 @@ HANDLERS: Final[dict[type[Message], Handler]] = {
     RaiseBudget: Handler(_OPERATOR, handle_raise_budget),
     LowerBudget: Handler(_OPERATOR, handle_lower_budget),
     ChangeRate: Handler(_OPERATOR, handle_change_rate),
-    Finish: Handler(_OPERATOR, handle_finish),
+    Finish: Handler(_OPERATOR | _WORKER, handle_finish),
     RelayBeat: Handler(_RELAY, handle_relay_beat, needs_run=False),
 }
 """Messages that require a session. HELLO and ASK_STATUS need only a valid key, if keys are enabled."""

@@ -11,6 +11,7 @@ from isles.brokers.base.events import Bytes, Instruction, Log, Publish, Send
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.base.sessions import Sessions
 from isles.brokers.core import ledger
+from isles.brokers.core.best_scores import BestScores
 from isles.brokers.core.cooldown import Cooldown
 from isles.brokers.core.deliveries import Deliveries
 from isles.brokers.core.ending import Ending
@@ -147,6 +148,7 @@ class State:
         self.remote_logs = RemoteLogs(self.alerts, self.refusals, self.recorder)
         self.ending = Ending(self.index, self.membership, settings, now)
         self.step_counter = StepCounter(self.index, self.membership, self.sessions, settings.heartbeat_seconds)
+        self.best_scores = BestScores(self.index)
         self.points = PointKeeper(self.index, settings, self.damaged)
         self.validations = Validations(self.index, settings.early_stopping_patience)
         self.is_best_kept = False
@@ -175,6 +177,10 @@ class State:
     def has_sites(self) -> bool:
         """Whether the run exists and has sites with private data."""
         return self.record is not None and PRIVATE_SITES in self.record.features
+
+    def private_site(self, learner: str) -> str:
+        """Return a learner's site, or an empty string if the run has none."""
+        return self.membership.site_of(learner) if self.has_sites else ""
 
     @property
     def paces(self) -> dict[str, Pace]:

@@ -85,7 +85,8 @@ def early_end_text(status: Status, record: RunRecord | None = None) -> str:
             warmup = IN_WARMUP
     if (done := status.ended_progress) is not None:
         effect = warmup or ", so any decay of the learning rate is incomplete"
-        return f"an operator ended the run at {percent(done)}{effect}"
+        who = f"the script of worker {status.ended_by_worker}" if status.ended_by_worker else "an operator"
+        return f"{who} ended the run at {percent(done)}{effect}"
     if status.early_stop is not None:
         return early_stop_text(status.early_stop) + warmup
     if state is not None and state.is_privacy_spent:

@@ -54,6 +54,7 @@ TEMPLATES: Final = {
     "evaluator.saved": "The evaluator saved {path}.",
     "evaluator.finished": "The evaluator has validated the final model.",
     "run.ended_by_operator": "An operator has ended the run. The live workers submit their remaining work.",
+    "run.ended_by_worker": "The script of worker {learner} has ended the run. All submit their remaining work.",
     "run.stopped_early": "The validation loss has stopped improving, so the run ends early.",
     "rollback.points_fit": "The store has space for all rollback points again.",
     "model.final": "The model is final.",

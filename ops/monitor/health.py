@@ -134,7 +134,8 @@ def place_text(host: str) -> str:
 
 def _end_text(status: Status) -> str:
     if status.ended_progress is not None:
-        return f"An operator has ended the run at {percent(status.ended_progress)}."
+        who = f"The script of worker {status.ended_by_worker}" if status.ended_by_worker else "An operator"
+        return f"{who} has ended the run at {percent(status.ended_progress)}."
     if status.early_stop is not None:
         return f"The run has ended at {percent(status.shown_progress)}: {early_stop_text(status.early_stop)}."
     if (state := status.run_state) is not None and state.is_privacy_spent:

@@ -100,7 +100,7 @@ def view_of_index(index: Index, place: str, *, wants_newest: bool = False, crash
     status = status.changed(outer_failure=processes.outer_failure(TAKEOVER_SECONDS, status.unix))
     if record is not None and (end := stored_end(index, record)) is not None:
         state = end.run_state(heads).changed(patience=validations.patience, budget_cuts=record.budget_cuts)
-        status = with_end(status, record, state)
+        status = with_end(status, index, record, state)
     return builder.build(status, is_live=False, crashes=crashes)
 
 

@@ -22,7 +22,7 @@ from isles.proto.client.protocol import (
     Welcomed,
 )
 from isles.proto.client.sender import HOLD_SECONDS, Sender
-from isles.proto.errors import MessageError, PayloadError, UnreachableError, refusal_error, unanswered
+from isles.proto.errors import MessageError, PayloadError, RefusedError, UnreachableError, refusal_error, unanswered
 from isles.proto.messages import AskStatus, BlobRef, Hello, Hint, Message, pack, unpack
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
@@ -218,6 +218,16 @@ class Connection:
         while (left := deadline - self._clock.now()) > 0:
             if any(isinstance(event, Answered | Refused) for event in self.poll(left)):
                 return
+
+    def visit(self, message: Message, timeout_seconds: float, *, address: str) -> Message | None:
+        """Join, send one request and leave. Return its reply, or None if the broker refuses or does not answer."""
+        try:
+            self.wait_for_welcome(timeout_seconds, address=address)
+            reply = self.ask_and_wait(message, timeout_seconds, address=address)
+        except UnreachableError, RefusedError:
+            return None
+        self.leave_and_wait(self.client.session, timeout_seconds)
+        return reply
 
     def take_dropped(self) -> dict[str, int]:
         """Return and reset the counts for the `messages.dropped` log event. Empty if nothing was dropped."""

@@ -49,6 +49,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "budget.reached": ("num_learners",),
     "run.stopped_early": ("num_learners",),
     "run.ended_by_operator": ("num_learners", "operator"),
+    "run.ended_by_worker": ("num_learners", "learner"),
     "model.final": ("versions",),
     "privacy.spent": ("site", "epsilon", "delta", "steps"),
     "privacy.finished": ("num_learners",),

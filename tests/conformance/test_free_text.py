@@ -14,7 +14,7 @@ CLASSES = {
         ContributionId Hello.id Hello.region Hello.run Hello.stated LearnerReport.device LearnerReport.host
         LearnerStats.learner ProcessReport.learner ProcessReport.region Progress.closed_ports RelayBeat.closed_ports
         RelayFacts.region Upload.closed_ports""",
-    "names of metrics, which the site's code chooses": "LearnerReport.metrics Report.metrics",
+    "names of metrics, which the site's code chooses": "ClaimBest.metric LearnerReport.metrics Report.metrics",
     "the definition of the run, from the site that starts it": """
         RunRecord.corpus_digest RunRecord.fingerprints RunRecord.labels RunRecord.manifest RunRecord.run RunRecord.task
         RunRecord.task_settings RunRecord.frozen_sketches""",

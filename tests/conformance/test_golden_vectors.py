@@ -19,6 +19,7 @@ from isles.proto.messages import (
     BlobRef,
     Checkpoint,
     Chunk,
+    ClaimBest,
     Commit,
     Contribution,
     Credit,
@@ -40,6 +41,7 @@ from isles.proto.messages import (
     NewVersion,
     Offer,
     OtherRelease,
+    Outscored,
     Pardon,
     ProcessReport,
     Progress,
@@ -100,6 +102,8 @@ MESSAGES_BY_NAME: dict[str, Message] = {
         groups=(ShardGroup(first=0, end=8, num_wanted=1), ShardGroup(first=8, end=20, num_wanted=2, pass_length=64)),
     ),
     "ask_steps": AskSteps(request=2, serial=3, count=8, multiple=4, done=96, lead_max=512, end=999, rate_share=0.5),
+    "claim_best": ClaimBest(request=2, metric="max accuracy", score=-0.5),
+    "outscored": Outscored(request=2),
     "steps_granted": StepsGranted(request=2, first=104, end=112, peer_rate_share=0.25),
     "ask_status": AskStatus(request=1, reports_after=7),
     "ask_status_newest": AskStatus(request=1, wants_newest=True),
@@ -222,7 +226,7 @@ TAGS = {
     46: "Commit", 47: "Committed", 48: "Stale", 49: "Checkpoint",
     50: "Shards", 51: "ShardsLeased", 52: "Report", 53: "Done", 54: "AskStatus", 55: "Status", 56: "Pardon",
     57: "RaiseBudget", 59: "ChangeRate", 62: "Finish", 64: "LowerBudget", 65: "OtherRelease",
-    66: "AskSteps", 67: "StepsGranted", 68: "NewVersion",
+    66: "AskSteps", 67: "StepsGranted", 68: "NewVersion", 73: "ClaimBest", 74: "Outscored",
     60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive",
 }  # fmt: skip
 RETIRED_TAGS = {58, 63}

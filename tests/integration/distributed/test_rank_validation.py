@@ -24,3 +24,20 @@ def validate(folder, form):
 @pytest.mark.parametrize("form", ["ddp", "fsdp"])
 def test_all_ranks_see_the_global_model_and_get_their_own_back(ranks, tmp_path, form):
     ranks(2).run(validate, tmp_path, form)
+
+
+def judge_and_finish(folder):
+    job = Job("ddp")
+    with run(folder, interval_steps=100, num_fragments=1) as arguments:
+        with job.join(**arguments) as learner:
+            job.train(2)
+            assert [learner.is_best(score - 2 * learner.data_rank * score) for score in (2, 3, 1)] == [1, 0, 1]
+            learner.finish()
+            assert learner.budget_reached
+        assert learner.load_final_weights()
+        assert learner.is_best(0)
+        learner.finish()
+
+
+def test_all_ranks_get_the_leaders_verdict_and_end_on_the_final_weights(ranks, tmp_path):
+    ranks(2).run(judge_and_finish, tmp_path)

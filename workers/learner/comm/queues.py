@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 
 from isles.proto.errors import UsageError
-from isles.proto.messages import AskSteps, Report, ShardGroup
+from isles.proto.messages import AskSteps, Message, ShardGroup
 from isles.proto.run.ids import ContributionId
 from isles.workers.learner.devices.fork_safety import abandon_after_fork
 from isles.workers.learner.sync.delta_buffers import Taken
@@ -154,10 +155,11 @@ class ReportProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class SendReport:
-    """Send a site's validation, in place of an earlier one that is still unanswered."""
+class Request:
+    """Send a message until it is answered, in place of an unanswered one of its type and metric."""
 
-    report: Report
+    message: Message
+    answer: Future[Message]
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +181,7 @@ Command = (
     | RequestShards
     | AskSteps
     | ReportProgress
-    | SendReport
+    | Request
     | PollRun
     | LeaveRun
 )

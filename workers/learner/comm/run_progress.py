@@ -31,6 +31,8 @@ class RunProgress:
         """Whether this site has spent its privacy budget."""
         self.has_reached_budget = False
         """Whether `budget_reached` has ever been true under the present budget."""
+        self.has_called_finish = False
+        """Whether this worker's script has ended the run. The broker may not know it yet."""
         self.was_short_at_step = False
         """Whether the last call of a script's loop was a step that ended short of the budget."""
         self.has_awaited_peers = False
@@ -118,7 +120,7 @@ class RunProgress:
     @property
     def is_stopped_early(self) -> bool:
         state = self._comm_thread.watch.state
-        return state is not None and state.is_stopped_early
+        return self.has_called_finish or (state is not None and state.is_stopped_early)
 
     @property
     def is_training_over(self) -> bool:

@@ -35,7 +35,8 @@ class RunWatch:
         self.pace: Pace | None = None
         """Both as in the newest ALIVE."""
         self.scaling: Scaling | None = None
-        """As in the newest ALIVE, or else in WELCOME."""
+        self.best_scores: dict[str, float] = {}
+        """Both as in the newest ALIVE, or else in WELCOME."""
         self.silent_seconds = 0.0
         """How long heartbeats have gone unanswered, not counting time in which this process was suspended."""
         self._counted_at: float | None = None

@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
@@ -38,6 +38,7 @@ from isles.proto.messages import (
     Alive,
     AskHeads,
     AskSteps,
+    ClaimBest,
     Done,
     Error,
     Expired,
@@ -50,7 +51,6 @@ from isles.proto.messages import (
     Offer,
     Progress,
     Rejected,
-    Report,
     Row,
     Shards,
     ShardsLeased,
@@ -75,8 +75,8 @@ from isles.workers.learner.comm.queues import (
     Mailbox,
     PollRun,
     ReportProgress,
+    Request,
     RequestShards,
-    SendReport,
 )
 from isles.workers.learner.comm.reporter import Reporter
 from isles.workers.learner.comm.run_watch import RunWatch
@@ -111,6 +111,10 @@ STOP_SECONDS: Final = 10.0
 
 OFFER_AGAIN_CODES: Final = frozenset({"damaged", "internal", "not-initialised", "not-found", "unknown-session"})
 """Error codes for which the offer is not at fault."""
+
+
+def _topic(message: Message) -> tuple[type, str]:
+    return type(message), message.metric if isinstance(message, ClaimBest) else ""
 
 
 class CommThread:
@@ -165,8 +169,7 @@ class CommThread:
         """The field of PROGRESS. Set by the training thread."""
         self.is_validating = False
         """Set by the training thread while it validates the global model."""
-        self.unanswered_report: Report | None = None
-        """Set by the thread that submits `SendReport`, and cleared by the broker's answer."""
+        self.hello = connection.client.hello
         self.is_connected = True
         """Whether the home broker answers. A relay that has lost it does not count."""
         self.watch = RunWatch()
@@ -204,6 +207,7 @@ class CommThread:
         held = {**(older or {}), **deltas.held}
         own = flat.initial_reader(held)
         self._versions = VersionBuilder(connection, flat.num_values, log, held, own=own, work=self._work)
+        self._requests: dict[tuple[type, str], Request] = {}
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""
         self._settled: dict[int, ContributionId] = {}
@@ -239,6 +243,11 @@ class CommThread:
         self._commands.put(command)
         if is_urgent:
             self._connection.wake()
+
+    def request(self, message: Message) -> Future[Message]:
+        """Queue a `Request`, and return its answer."""
+        self.submit(request := Request(message, Future()))
+        return request.answer
 
     def stop(self, *, leave_seconds: float = 0.0) -> None:
         """Stop the thread, after trying for up to `leave_seconds` to send LEAVE."""
@@ -326,9 +335,8 @@ class CommThread:
                     self._connection.ask(command)
                 case ReportProgress():
                     self._reporter.send()
-                case SendReport():
-                    self._connection.client.forget(lambda ask: isinstance(ask, Report) and not ask.settings)
-                    self._connection.ask(command.report)
+                case Request():
+                    self._send_request(command)
                 case PollRun():
                     self._reporter.send()
                     self._ask_heads()
@@ -336,6 +344,12 @@ class CommThread:
                     self._reporter.send()
                     self._connection.ask(Leave(untrained=self.untrained))
         self._contribute()
+
+    def _send_request(self, request: Request) -> None:
+        if (earlier := self._requests.get(_topic(request.message))) is not None:
+            self._connection.client.forget(lambda ask: ask is earlier.message)
+        self._requests[_topic(request.message)] = request
+        self._connection.ask(request.message)
 
     # ---------------------------------------------------------------------------------------------------- contributing
 
@@ -470,9 +484,8 @@ class CommThread:
             self._versions.want(hint.fragment)
 
     def _handle_reply(self, ask: Message, reply: Message) -> None:
-        if ask is self.unanswered_report:
-            self.unanswered_report = None
-            self.mailbox.wake()
+        if (request := self._requests.get(_topic(ask))) is not None and request.message is ask:
+            self._requests.pop(_topic(ask)).answer.set_result(reply)
         match ask, reply:
             case Offer(), Expired() | Merged() | Rejected():
                 self.mailbox.post(reply)
@@ -516,7 +529,7 @@ class CommThread:
         self._reporter.unanswered_since, self.is_connected = None, True
         self.watch.see_state(alive.run_state)
         self.watch.validates_for_site = alive.validates_for_site
-        self.watch.pace = alive.pace
+        self.watch.pace, self.watch.best_scores = alive.pace, alive.best_scores
         self.watch.scaling = alive.scaling
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
         is_first = alive.lead_steps > 0 and not report.steps

@@ -65,7 +65,7 @@ class StepNumbers:
         return self._last / self._scale / self._engine.record.budget.amount
 
     def take(self, accumulation: int) -> int | None:
-        """Return the next number, or None if the others have all that are left. It waits for the broker, but not in an outage.
+        """Return the next number, or None if none is left. It waits for the broker, but not in an outage.
 
         Args:
             accumulation: The passes in one optimizer step.

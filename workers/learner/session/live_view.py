@@ -91,7 +91,7 @@ class LiveView:
     @property
     def is_finished(self) -> bool:
         state = self._parts.comm_thread.watch.state
-        return self.merged_progress >= 1.0 or (state is not None and state.is_cut_short)
+        return self._parts.run_progress.is_training_over or (state is not None and state.is_cut_short)
 
     @property
     def stays_not_finite(self) -> bool:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import atexit
 import math
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import wait
+from contextlib import closing
 from functools import partial
 from typing import Final, SupportsInt, cast
 
+from isles.proto.client.connection import Connection
 from isles.proto.errors import ScriptError, UsageError
-from isles.proto.messages import Pace, ShardGroup
+from isles.proto.messages import Finish, Message, Pace, ShardGroup
 from isles.proto.observability.logs import Logger
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
@@ -18,10 +21,12 @@ from isles.workers.learner.comm.join_progress import drain_timer
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_end import RunEnd
 from isles.workers.learner.comm.run_record import SLICE_SECONDS
+from isles.workers.learner.comm.thread import LOST_SECONDS
 from isles.workers.learner.distributed.topology import Topology, find_topology
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler
+from isles.workers.learner.session.best_scores import BestScores
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
 from isles.workers.learner.session.last_work import await_last_work
@@ -65,6 +70,7 @@ class LocalSession(LearnerSession):
         self._is_flushing = self._stop_requested = self._has_lost_broker = False
         self._has_announced_scaling = False
         self._access: ModelAccess
+        self._best_scores: BestScores
         self._log: Logger
         self._progress_log: Logger
 
@@ -156,6 +162,10 @@ class LocalSession(LearnerSession):
                 self._read_pace, access.poll_stop, self._options.clock, startup.progress_log
             )
         startup.start(self._parts)
+        validation, is_private = self._parts.validation, self._options.has_private_data(self.record)
+        may_send = (validation.is_reported or not is_private) and not validation.is_withheld
+        comm_thread = self._parts.comm_thread if may_send else None
+        self._best_scores = BestScores(comm_thread, self._identity.folder, self._parts.store)
         if self._options.num_shards:
             self.request_shards(self._options.num_shards, {}, 0)
 
@@ -365,7 +375,41 @@ class LocalSession(LearnerSession):
             parts.validation.await_delivery()
         parts.own_progress.restart_step_timer()
 
+    def is_best(self, metric: str, score: float, *, greater_is_better: bool) -> bool:
+        if not self.is_started:
+            raise not_started(self.label)
+        return self._best_scores.is_best(metric, score, self._ask, greater_is_better=greater_is_better)
+
+    def _ask(self, message: Message) -> Message | None:
+        """Return the broker's answer, or None in an outage. A worker that is still in the run delivers it later."""
+        options, comm_thread = self._options, self.parts.comm_thread
+        if self.has_left and not self._is_lingering:
+            hello, clock = comm_thread.hello, options.clock
+            connection = Connection(hello, options.connect(), clock) if options.connect else None
+            with closing(connection or options.route.connect(hello, clock)) as connection:
+                return connection.visit(message, LOST_SECONDS, address=options.route.address)
+        answer = comm_thread.request(message)
+        while not answer.done() and comm_thread.is_connected:
+            self.raise_failure()
+            wait([answer], SLICE_SECONDS)
+        return answer.result() if answer.done() else None
+
     # ---------------------------------------------------------------------------------------------------------- leaving
+
+    def finish(self) -> None:
+        if self.has_left and (self.view.is_finished or self.record.has_private_data):
+            return
+        if self.record.has_private_data:
+            raise UsageError(
+                f"Worker {self.label} cannot end a run with private data for the other sites. Use `break` to end only "
+                f"this worker. An operator can set --early-stopping-patience, or use {advised('finish')}."
+            )
+        if not self.has_left:
+            self.parts.comm_thread.request(Finish())
+        elif self._ask(Finish()) is None:
+            self.warn("message.refused", f"The broker did not answer, so the run goes on. Use {advised('finish')}.")
+            return
+        self.parts.run_progress.has_called_finish = True
 
     def drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
         parts = self.parts

@@ -5,15 +5,15 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, wait
 from typing import Final
 
-from isles.proto.messages import LOSS_METRIC, METRIC_VALUE_MAX, METRICS_MAX, Report
+from isles.proto.messages import LOSS_METRIC, METRIC_VALUE_MAX, METRICS_MAX, Message, Report
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import SITE_REPORT_NAME
 from isles.proto.observability.validation_marks import ValidationSchedule
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
-from isles.workers.learner.comm.queues import SendReport
 from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.run_record import SLICE_SECONDS
 from isles.workers.learner.session.executor import SyncExecutor
@@ -30,6 +30,7 @@ class SiteValidation:
     def __init__(self, options: Options, executor: SyncExecutor, record: RunRecord, learner: str, log: Logger) -> None:
         self.is_reported = PRIVATE_SITES in record.features or (record.shares_validation and not options.private_data)
         """Whether the run takes this learner's validations."""
+        self.is_withheld = options.privacy is not None and "validation" not in options.privacy.share
         self.is_for_all = False
         """Whether every worker needs the results, as for a scheduler that follows them."""
         self.best_loss = math.inf
@@ -43,6 +44,7 @@ class SiteValidation:
         self._versions: dict[int, int] = {}
         """The versions that are being validated."""
         self._begun_at = 0.0
+        self._answer: Future[Message] | None = None
         self._warned: set[str] = set()
 
     def is_due(self, progress: RunProgress) -> bool:
@@ -86,7 +88,7 @@ class SiteValidation:
 
     def _send(self, metrics: dict[str, float | None]) -> None:
         """Report a validation. Every validation result that leaves the site passes through here."""
-        if self._options.privacy is not None and "validation" not in self._options.privacy.share:
+        if self.is_withheld:
             return
         if not self.is_reported:
             text = (
@@ -96,20 +98,18 @@ class SiteValidation:
             self._warn_once("validation.unreported", text)
             return
         report = Report(name=SITE_REPORT_NAME, value=0.0, versions=self._versions, metrics=metrics)
-        self._comm_thread.unanswered_report = report
-        self._comm_thread.submit(SendReport(report))
+        self._answer = self._comm_thread.request(report)
 
     def await_delivery(self) -> None:
         """Wait, for a limited time, until the broker has answered the last report."""
-        comm_thread, clock = self._comm_thread, self._options.clock
+        clock = self._options.clock
         deadline = clock.now() + min(DELIVERY_SECONDS, self._options.drain_timeout_seconds)
-        while comm_thread.unanswered_report is not None and comm_thread.mailbox.failure is None:
+        while self._answer and not self._answer.done() and self._comm_thread.mailbox.failure is None:
             if clock.now() >= deadline:
                 text = "The broker did not confirm this worker's last validation. Start the worker again to repeat it."
                 self._warn_once("validation.unreported", text)
                 return
-            comm_thread.mailbox.wait(SLICE_SECONDS)
-            comm_thread.mailbox.take()  # the learner has drained, and applies nothing more
+            wait([self._answer], SLICE_SECONDS)
 
     def _warn_once(self, event: str, text: str) -> None:
         if text not in self._warned:

@@ -23,6 +23,7 @@ from isles.proto.messages import (
     Channel,
     Checkpoint,
     Chunk,
+    ClaimBest,
     Commit,
     Contribution,
     Credit,
@@ -111,6 +112,7 @@ def messages(record_init: Init) -> dict[type[Message], Message]:
         LowerBudget(cooldown=0.1),
         ChangeRate(learning_rate=0.001),
         Finish(),
+        ClaimBest(metric="min loss", score=1.0),
         RaiseBudget(budget=Budget(tokens=2000)),
         RelayBeat(),
     ]

@@ -380,6 +380,25 @@ def test_an_operator_ends_the_run_until_it_is_given_a_budget_again(run, tokens):
     assert (run.state.is_finished, stored_reason(run)) == (False, None)
 
 
+def test_a_script_ends_the_run_under_its_own_name(run):
+    anna = run.learner("anna")
+    run.train(anna, 300)
+    assert isinstance(anna.ask(Finish()), Done)
+    finish(run)
+    assert drained(anna).final_versions == (1, 1)
+    assert view_of_index(run.broker.index, "").health.summary.startswith("The script of worker anna has ended the run")
+    run.raise_budget(tokens=1000)
+    finish(run)
+    assert (run.state.is_finished, run.status.ended_by_worker) == (True, "")
+
+
+def test_a_worker_cannot_end_a_run_with_private_data(run):
+    anna, state = run.learner("anna"), run.broker.router.state
+    state.extend_run(state.record.model_copy(update={"task_settings": {"private_data": True}}))
+    assert "cannot end a run with private data" in anna.ask(Finish()).text
+    assert not run.state.is_finished
+
+
 def test_a_spent_budget_stays_the_reason_and_is_derived_if_no_end_is_stored(final):
     finish(final)
     assert stored_reason(final) == "budget"
