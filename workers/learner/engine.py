@@ -53,6 +53,7 @@ class Engine:
         """Closed when the last step is over."""
         self.resources = ExitStack()
         """Closed with the engine."""
+        self.has_called_finish = False
         self.local = LocalSession(options)
         self.session: LearnerSession = self.local
         """Replaced by a `RankSession` around `local` if the model turns out to have other ranks."""
@@ -222,6 +223,7 @@ class Engine:
 
     def finish(self) -> None:
         self.session.finish()
+        self.has_called_finish = True
 
     def poll(self) -> None:
         self.session.poll()

@@ -425,6 +425,8 @@ class Learner:
             checkpoint.
         """
         self._script.end_steps()
+        if self.engine.has_called_finish and not self.engine.session.has_left:
+            self.engine.load_final_weights(timeout_seconds)
         return self.engine.drain(timeout_seconds)
 
     def load_final_weights(self, timeout_seconds: float | None = None) -> bool:

@@ -50,7 +50,8 @@ class ScriptDriver:
     def end_steps(self) -> None:
         """Raise ScriptError if a loop around `Learner.step` has ended long before its schedule."""
         engine = self.engine
-        if self._is_checking_length and not (engine.session.has_left or engine.stop_requested):
+        is_stopped = engine.session.has_left or engine.stop_requested or engine.has_called_finish
+        if self._is_checking_length and not is_stopped:
             self.schedulers.after_loop(engine.view.progress, engine.record.budget)
 
     def _watch_counts(self) -> None:

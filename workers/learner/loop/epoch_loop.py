@@ -85,7 +85,7 @@ class EpochLoop(RunLoop):
         self._end_open_pass()
         # A script's `max_steps` may lie just after the last epoch's start, where some workers' numbers are already.
         is_last = self._is_last_sweep or self._step_at(self._position) >= self._step_at(self.length.numbers[-1])
-        if not (is_last and self.passes.has_ever_stepped):
+        if not (self.engine.has_called_finish or (is_last and self.passes.has_ever_stepped)):
             raise ScriptError(
                 f"Epoch {self._epoch} ended before the end of the shared loader, so its other rows would be left out. "
                 "Iterate over what learner.share has returned, without `break`, or use learner.steps."

@@ -195,6 +195,7 @@ class Startup:
             parts.run_progress.is_site_spent = options.privacy.is_spent
         parts.comm_thread.watch.scaling = joined.welcome.scaling
         parts.comm_thread.watch.validates_for_site = joined.welcome.validates_for_site
+        parts.comm_thread.watch.best_scores = joined.welcome.best_scores
         parts.comm_thread.start()
         parts.executor.start()
         await_heads(
