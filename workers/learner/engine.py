@@ -55,6 +55,7 @@ class Engine:
         """Closed when the last step is over."""
         self.resources = ExitStack()
         """Closed with the engine."""
+        self.has_called_finish = False
         self.local = LocalSession(options)
         self.session: LearnerSession = self.local
         """Replaced by a `RankSession` around `local` if the model turns out to have other ranks."""
@@ -234,6 +235,7 @@ class Engine:
 
     def finish(self) -> None:
         self.session.finish()
+        self.has_called_finish = True
 
     def poll(self) -> None:
         self.session.poll()
@@ -276,11 +278,6 @@ class Engine:
         """Ask the broker for step numbers. The answer appears in `view.step_block`."""
         if self.is_leader:
             self.parts.comm_thread.submit(ask)
-
-    def note_unused_steps(self, serial: int, numbers: range) -> None:
-        """Record which numbers of the answer to a request this worker would give back if it left now."""
-        if self.is_leader:
-            self.parts.comm_thread.unused_steps = serial, numbers.start, numbers.stop
 
     def offer_sample(self, sample: dict[str, str]) -> None:
         """Have the next shard request carry this sample of the data, and fetch `first_sample`."""
