@@ -92,6 +92,8 @@ NAMES_BY_VALUE = {
     "proto/run/record.py": "fields of the settings",
     "proto/run/manifest.py": "fields of a tensor",
     "proto/config/timeouts.py": "settings of the table of timeouts",
+    "workers/learner/session/live_view.py": "the fields of the view",
+    "workers/learner/rates/shown_progress.py": "two fixed fields of the view",
     "workers/learner/checkpoint.py": "fields of a checkpoint",
     "workers/trainer/models/expert_adapters.py": "one constant attribute of a tensor",
     "workers/trainer/models/packing.py": "one constant attribute of a tensor",

@@ -132,7 +132,7 @@ def test_a_paused_peers_work_reaches_the_budget_and_holds_up_no_step(make_cluste
         peer.learner.ignore_peers()
         peer.train(6)
         until(lambda: own.learner.progress == 1, "the peer's work")
-        assert own.learner.budget_reached
+        until(lambda: own.learner.budget_reached, "the peer's pause")
         own_thread.submit(own.train).result(WAIT_SECONDS)
         assert own.learner.budget_reached  # a wait would have lasted until the peer counted as stalled
 

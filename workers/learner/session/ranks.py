@@ -163,10 +163,10 @@ class RankSession(LearnerSession):
 
     def is_best(self, metric: str, score: float, *, greater_is_better: bool) -> bool:
         judge = self._local.is_best
-        return bool(self._call("is_best", lambda _: judge(metric, score, greater_is_better=greater_is_better)))
+        return bool(self.call("is_best", lambda _: judge(metric, score, greater_is_better=greater_is_better)))
 
     def finish(self) -> None:
-        self._call("finish", lambda _: self._local.finish())
+        self.call("finish", lambda _: self._local.finish())
 
     def drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
         def lead(_: list[Any]) -> tuple[bool, bool | None]:
