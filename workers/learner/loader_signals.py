@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 
 from torch.utils.data import DataLoader
 
-from isles.workers.learner.private_names import loader_worker_loop
+from isles.workers.learner import private_names
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 PARENT_POLL_SECONDS: Final = 1.0
@@ -34,6 +34,7 @@ _FILTERED: Final = set[signal.Signals]()
 
 def protect_loader_workers(owner: object) -> None:
     """Protect the workers that are forked while `owner` exists from SIGTERM, even if its handler is installed later."""
+    _ = private_names.loader_worker_loop  # a forked process could not report that it is missing
     _OWNERS[id(owner)] = owner
 
 
@@ -82,7 +83,7 @@ def _choose_signals() -> None:
 
 def _filter_signals(_: object) -> None:
     """Run in each process that `multiprocessing` forks. Only a blocked signal reveals its sender to Python."""
-    if _FILTERED and vars(multiprocessing.current_process()).get("_target") is loader_worker_loop:
+    if _FILTERED and vars(multiprocessing.current_process()).get("_target") is private_names.loader_worker_loop:
         signal.pthread_sigmask(signal.SIG_BLOCK, _FILTERED)
         Thread(target=_obey_parent, args=(os.getppid(), set(_FILTERED)), name="signals", daemon=True).start()
 
