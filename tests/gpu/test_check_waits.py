@@ -63,6 +63,7 @@ def test_a_collapsing_loss_scale_is_noticed_without_waiting(emulator, sees_steps
             scaler.update()
             watch.after_step(STEP)
             stuck.append(watch.is_stuck)
+    watch.close()
     assert counts["sync"] == 0
     assert (any(stuck[:47]), all(stuck[51:56]), any(stuck[56:])) == (False, True, False)
 

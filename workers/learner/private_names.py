@@ -1,8 +1,8 @@
 """Every private or undocumented name of another library that isles looks up.
 
-Use a key of `GLOBALS` or `MEMBERS` as an attribute of this module. If a release has dropped the name, that gives its
-entry in `FALLBACKS`, or a UsageError that names the library and its version. Nothing is imported before it is asked
-for, so code that `Learner` imports must look up a global without a fallback only when it needs it.
+Use a key of `GLOBALS` or `MEMBERS` as an attribute of this module. If a release has dropped the name, that raises a
+UsageError that names the library and its version. Nothing is imported before it is asked for, so code that `Learner`
+imports must look up a global only when it needs it.
 
 The tables in which `nn.Module` keeps its parameters, buffers and hooks are not listed. All of torch's ecosystem reads
 them.
@@ -31,7 +31,6 @@ GLOBALS: Final = {
     "begin_loader_pass": "torch.utils.data.dataloader:_BaseDataLoaderIter.__init__",
     "default_store": "torch.distributed.distributed_c10d:_get_default_store",
     "disabled_torch_function": "torch._C:_disabled_torch_function_impl",
-    "dynamo_config": "torch._dynamo:config",
     "foreach_add": "torch:_foreach_add_",
     "foreach_copy": "torch:_foreach_copy_",
     "foreach_lerp": "torch:_foreach_lerp_",
@@ -42,7 +41,6 @@ GLOBALS: Final = {
     "make_subclass": "torch:Tensor._make_subclass",
     "next_loader_batch": "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__",
     "patch_dynamo_config": "torch._dynamo.config:patch",
-    "register_load_hook": "torch.nn:Module._register_load_state_dict_pre_hook",
     "repeat_loader_pass": "torch.utils.data.dataloader:_BaseDataLoaderIter._reset",
     "replay_graph": "torch.cuda:CUDAGraph.replay",
     "set_allocator_settings": "torch._C:_accelerator_setAllocatorSettings",
@@ -94,13 +92,6 @@ MEMBERS: Final = {
 }
 """Attributes of objects, as `library:path`. Each key is a function that takes the object."""
 
-FALLBACKS: Final[dict[str, Any]] = {
-    "duplicate_key": str,  # what releases without it compare
-    "find_packed_sequence_indices": None,  # its replacement is never called, so each forward pass waits for the device
-    "loader_worker_loop": object(),  # no process runs it, so a loader's workers keep their own signal handling
-    "split_permutation": None,  # its replacement is never called, so a split after the start differs between learners
-}
-
 SCHEDULER_MARK: Final = "_wrapped_by_lr_sched"
 """The attribute that torch's schedulers give their optimizer's `step`."""
 
@@ -132,8 +123,6 @@ def __getattr__(name: str) -> Any:
     try:
         return reduce(getattr, path.split("."), import_module(module))
     except (ImportError, AttributeError) as error:
-        if name in FALLBACKS:
-            return FALLBACKS[name]
         raise _unsupported(library, f"{module}.{path}") from error
 
 

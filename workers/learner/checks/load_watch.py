@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ScriptError
-from isles.workers.learner import private_names
 from isles.workers.learner.checks.check import Check
 from isles.workers.learner.checks.module_hook import uncopied
+from isles.workers.learner.optimizers.adapter import Subscriber, nested_optimizers
 from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
@@ -84,11 +84,9 @@ class LoadWatch(Check):
             if any(self._watched(module)):
                 on_save = module.register_state_dict_pre_hook(self._on_save)  # type: ignore[no-untyped-call]
                 self._hooks.enter_context(uncopied(on_save))
-                on_load = private_names.register_load_hook(module, self._on_load, with_module=True)
+                on_load = module.register_load_state_dict_pre_hook(self._on_load)  # type: ignore[no-untyped-call]
                 self._hooks.enter_context(uncopied(on_load))
-        for optimizer in self._optimizers:
-            if hasattr(optimizer, "_optimizer_step_pre_hooks"):
-                self._hooks.enter_context(optimizer.register_step_pre_hook(self._on_step))
+        self._hooks.enter_context(Subscriber(before=self._on_step).follow(nested_optimizers(self._optimizers)))
 
     def take_reference(self) -> None:
         """Sample all parameters before the loop changes them in ways that no hook sees."""

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from isles.workers.learner import private_names
 from isles.workers.learner.checks.check import Check
-from isles.workers.learner.optimizers.copies import with_step_hooks
+from isles.workers.learner.optimizers.adapter import Subscriber, nested_optimizers
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.telemetry import HostCopy
 
@@ -43,8 +43,7 @@ class OverflowWatch(Check):
         self._late: HostCopy | None = None
 
     def start(self) -> None:
-        for optimizer in filter(None, map(with_step_hooks, self._optimizers)):
-            self._hooks.enter_context(optimizer.register_step_post_hook(self._on_optimizer_step))
+        self._hooks = Subscriber(after=self._on_optimizer_step).follow(nested_optimizers(self._optimizers))
 
     def after_step(self, step: StepReport) -> None:
         if not step.tokens:  # the loop knows that it has skipped this one
@@ -66,7 +65,7 @@ class OverflowWatch(Check):
         super().close()
         self._late = None
 
-    def _on_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
+    def _on_optimizer_step(self, optimizer: Optimizer) -> None:
         self._has_stepped, self._found_inf = True, getattr(optimizer, "found_inf", None)
 
     def _read_scales(self) -> dict[str, Tensor | float]:

@@ -10,8 +10,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.workers.learner.checks.module_hook import uncopied
-from isles.workers.learner.optimizers.copies import nested_optimizers, with_step_hooks
-from isles.workers.learner.optimizers.replays import is_capturing, on_replay
+from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, nested_optimizers
+from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.tensors.dtensors import local
 
 
@@ -68,11 +68,8 @@ def undone_steps(
             local(parameter.data).copy_(values)
         after()
 
-    nested = [one for one, _ in nested_optimizers(optimizers)]
-    with on_replay(nested, restore) as hooks:
-        for optimizer in filter(None, set(map(with_step_hooks, nested))):
-            hooks.callback(optimizer.register_step_post_hook(restore).remove)
-        if are_steps_hidden or None in map(with_step_hooks, optimizers):
+    with Subscriber(after=restore, replayed=restore).follow(nested_optimizers(optimizers)) as hooks:
+        if are_steps_hidden or not all(any(map(has_hooks, nested_optimizers([one]))) for one in optimizers):
             hooks.callback(restore)
         yield
 

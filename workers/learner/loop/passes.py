@@ -12,8 +12,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from isles.workers.learner.optimizers.copies import nested_optimizers, with_step_hooks
-from isles.workers.learner.optimizers.replays import has_changed, on_replay, sample_state
+from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, nested_optimizers
+from isles.workers.learner.optimizers.replays import has_changed, sample_state
 from isles.workers.learner.rates.called_schedulers import RECENT_STEPS
 
 FIRST_ACCUMULATION_MAX: Final = 64
@@ -24,12 +24,9 @@ class Passes:
     """Follows the optimizers until `close`. `stated` is the `accumulation`, or 0 if only the steps show it."""
 
     def __init__(self, optimizers: Sequence[Optimizer], stated: int = 0) -> None:
-        self._optimizers = [one for one, _ in nested_optimizers(optimizers)]
-        hookable = set(filter(None, map(with_step_hooks, self._optimizers)))
-        self._hooks, self._look = on_replay(self._optimizers, self._after_step), ExitStack()
-        for one in hookable:
-            self._hooks.enter_context(one.register_step_post_hook(self._after_step))
-        self.are_steps_hidden = not hookable
+        self._optimizers, self._look = nested_optimizers(optimizers), ExitStack()
+        self._hooks = Subscriber(after=self._after_step, replayed=self._after_step).follow(self._optimizers)
+        self.are_steps_hidden = not any(map(has_hooks, self._optimizers))
         """Whether the weights are trained in a way that no hook sees. Each pass is then taken to have a step."""
         self._before: list[Tensor] = []
         """Samples from the start of an overdue pass, in which no other optimizer has stepped."""

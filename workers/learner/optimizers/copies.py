@@ -20,10 +20,10 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from isles.proto.codec.torch_codec import HOST
-from isles.workers.learner.optimizers.replays import is_capturing, on_replay
+from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, is_wrapper, nested_optimizers
+from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.tensors.dtensors import local
 
 CONCORDANCE_MIN: Final = 0.9
@@ -37,44 +37,27 @@ LOOSE: Final = "@"
 _NO_COPIES: Final = nullcontext()
 
 
-def with_step_hooks(optimizer: Optimizer) -> Optimizer | None:
-    """Return the outermost optimizer that has step hooks. A wrapper may lack those that its inner optimizer has."""
-    return next((inner for inner, _ in _nested(optimizer) if hasattr(inner, "_optimizer_step_post_hooks")), None)
-
-
-def nested_optimizers(optimizers: Iterable[Optimizer]) -> list[tuple[Optimizer, bool]]:
-    """Return these optimizers and all that they hold, once each, with whether it wraps others."""
-    found = (pair for optimizer in optimizers for pair in _nested(optimizer, (list, tuple, dict)))
-    return list({id(pair[0]): pair for pair in found}.values())
-
-
 class OptimizerParamCopies:
     """The parameter copies of an optimizer and those that it wraps. Use it only on the training thread."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
         self._is_plain = type(optimizer).__module__.startswith(PLAIN)
-        self._hook: RemovableHandle | None = None
-        self._replays = ExitStack()
+        self._hooks = ExitStack()
         self._has_inspected = self._is_replayed = False
         self.is_copy_by_key: dict[str, bool] = {}
         """Optimizer state key -> whether it holds parameter copies."""
 
     def start(self) -> None:
         """Install a hook that inspects the state after the optimizer's first step."""
-        self._replays.enter_context(on_replay((one for one, _ in _nested(self._optimizer)), self._after_replay))
-        if not self._is_plain and (hookable := with_step_hooks(self._optimizer)):
-            self._hook = hookable.register_step_post_hook(self._after_step)
+        nested = nested_optimizers([self._optimizer])
+        self._hooks = Subscriber(replayed=self._after_replay).follow(nested)
+        if not self._is_plain:  # a wrapper's state is complete only after its own step
+            self._hooks.enter_context(Subscriber(after=self._after_step).follow([*filter(has_hooks, nested)][:1]))
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
-        self._replays.close()
-        self._remove_step_hook()
-
-    def _remove_step_hook(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-            self._hook = None
+        self._hooks.close()
 
     def following(self, parameters: Iterable[nn.Parameter]) -> AbstractContextManager[None]:
         """Return a context that, on exit, adds the parameters' changes to their copies.
@@ -86,8 +69,6 @@ class OptimizerParamCopies:
     @contextmanager
     def _following(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
         self.inspect()
-        if self._has_inspected:
-            self._remove_step_hook()  # not from within the hook, while torch iterates over the hooks
         followed = [(one, one.detach().clone(), copies) for one, copies in self._find(parameters).items()]
         yield
         with torch.no_grad():
@@ -116,7 +97,7 @@ class OptimizerParamCopies:
 
         A CUDA graph would go on writing to freed tensors, so the state that one may hold is set to zero instead.
         """
-        owners = [(one, _is_capturable(one)) for one, is_wrapper in _nested(self._optimizer) if not is_wrapper]
+        owners = [(one, _is_capturable(one)) for one in nested_optimizers([self._optimizer]) if not is_wrapper(one)]
         for parameter in parameters:
             for owner, is_capturable in owners:
                 if parameter.is_cuda and (is_capturable or self._is_replayed):
@@ -190,24 +171,9 @@ def _parameters_of(groups: Iterable[Mapping[str, Any]]) -> list[nn.Parameter]:
     return [one for group in groups for one in group["params"]]
 
 
-def _nested(optimizer: Any, containers: tuple[type[Any], ...] = (list,)) -> Iterator[tuple[Any, bool]]:
-    """Yield an optimizer and those nested in it, each with whether it wraps others."""
-    waiting, seen = [optimizer], set[int]()
-    while waiting:
-        if id(one := waiting.pop(0)) in seen:
-            continue
-        seen.add(id(one))
-        held = getattr(one, "__dict__", {}).values()
-        groups = [value if isinstance(value, containers) else [value] for value in held]
-        parts = [part for group in groups for part in (group.values() if isinstance(group, dict) else group)]
-        inner = [part for part in parts if isinstance(part, Optimizer)]
-        yield one, bool(inner)
-        waiting += inner
-
-
 def _tables(optimizer: Any) -> list[dict[Any, Any]]:
     """Return the distinct state dicts of an optimizer and those nested in it, and their other tensors in that form."""
-    nested = [one for one, _ in _nested(optimizer)]
+    nested = nested_optimizers([optimizer])
     states = {id(state): state for one in nested if isinstance(state := getattr(one, "state", None), dict)}
     return [*states.values(), *map(_loose_table, nested)]
 

@@ -8,18 +8,15 @@ compiled update meets just two values.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
-from torch import Tensor
 from torch.optim import Optimizer
 
+from isles.workers.learner.optimizers.adapter import Adapter, Group, Subscriber
 from isles.workers.learner.optimizers.replays import is_capturing
-from isles.workers.learner.optimizers.step_hooks import StepHooks
 
 NEGLIGIBLE: Final = 1e-6
 """The share of the decay that stands for none. At exactly 0, some optimizers change their rule, as LAMB does."""
-
-Group = dict[str, Any]
 
 
 class DecayThinner:
@@ -27,7 +24,7 @@ class DecayThinner:
 
     Args:
         optimizer: One with step hooks.
-        callers: That one, and its wrappers.
+        callers: That one and its wrappers, among others.
         is_thinned: Returns whether this applies to a group.
     """
 
@@ -37,10 +34,7 @@ class DecayThinner:
         """Steps with a decay that are due."""
         self._resting: list[int] = []
         """The groups without a decay in the next step, by index: `load_state_dict` replaces them."""
-        self._changed: list[tuple[Group, Any, Any]] = []
-        """Each group that rests at the moment, with its own decay and the negligible one."""
-        self._hooks = StepHooks(self._rest, self._restore)
-        self._hooks.install([optimizer], callers)
+        self._hooks = Subscriber(change=self._rest).follow([optimizer], callers)
 
     def plan(self, num_steps: int, lengthening: float) -> None:
         """Count the steps since the last call, and decide whether those until the next one decay."""
@@ -54,16 +48,7 @@ class DecayThinner:
         """Remove the hooks. Idempotent."""
         self._hooks.close()
 
-    def _rest(self, optimizer: Optimizer) -> bool:
-        for at, group in enumerate(optimizer.param_groups if self._resting else ()):
+    def _rest(self, adapter: Adapter) -> None:
+        for at, group in enumerate(self._optimizer.param_groups if self._resting else ()):
             if at in self._resting and not is_capturing():  # a graph would keep this step's decay for ever
-                own = group["weight_decay"]
-                group["weight_decay"] = negligible = NEGLIGIBLE * own
-                self._changed.append((group, own, negligible))
-        return bool(self._changed)
-
-    def _restore(self) -> None:
-        while self._changed:
-            group, own, negligible = self._changed.pop()
-            if isinstance(own, Tensor) or group["weight_decay"] == negligible:  # otherwise a schedule has set it since
-                group["weight_decay"] = own
+                adapter.override(group, "weight_decay", NEGLIGIBLE * group["weight_decay"])

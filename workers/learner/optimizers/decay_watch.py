@@ -19,10 +19,9 @@ from torch.optim import Optimizer
 
 from isles.proto.errors import ScriptError
 from isles.proto.run.manifest import Manifest
-from isles.workers.learner import private_names
-from isles.workers.learner.optimizers.copies import nested_optimizers
-from isles.workers.learner.optimizers.decay_thinning import DecayThinner, Group
-from isles.workers.learner.optimizers.replays import is_capturing, on_replay
+from isles.workers.learner.optimizers.adapter import Group, Subscriber, has_hooks, is_wrapper, nested_optimizers
+from isles.workers.learner.optimizers.decay_thinning import DecayThinner
+from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.optimizers.step_scaling import DECLARED_KEYS
 from isles.workers.learner.sync.decay import StepDecay, tensor_slot
 from isles.workers.learner.telemetry import HostCopy
@@ -82,15 +81,11 @@ class _Watched:
         """The rates and decays at the capture. A replay reads the tensors among them again, but not the floats."""
         self._first_rate = max((_as_float(rate) for _, rate, _ in self._captured), default=0.0)
         self._slots = slots
-        inner = [one for one, _ in nested_optimizers([optimizer])[1:]]
+        inner = nested_optimizers([optimizer])[1:]
         self._others = {id(one) for held in inner for group in held.param_groups for one in group["params"]}
         """The tensors of the optimizers that this one wraps."""
         self._is_in_step = False
-        self._replays = on_replay([optimizer], self._after_replay)
-        self._hooks = []
-        if hasattr(optimizer, "_optimizer_step_post_hooks"):
-            self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
-            self._hooks.append(optimizer.register_step_post_hook(self._after_step))
+        self._hooks = Subscriber(self._before_step, self._after_step, self._after_replay).follow([optimizer])
 
     @property
     def decays(self) -> bool:
@@ -113,7 +108,8 @@ class _Watched:
             (
                 (decay_factor(self.optimizer, group) or 1) * float(group["lr"] * group["weight_decay"])
                 for group in self.optimizer.param_groups
-                if (group.get("capturable") or not self._hooks) and self.is_lengthened(group) and group.get("lr")
+                if (group.get("capturable") or not has_hooks(self.optimizer))
+                if self.is_lengthened(group) and group.get("lr")
             ),
             default=0.0,
         )
@@ -131,16 +127,14 @@ class _Watched:
         )
 
     def close(self) -> None:
-        self._replays.close()
         if self.thinner is not None:
             self.thinner.close()
-        for hook in self._hooks:
-            hook.remove()
+        self._hooks.close()
 
     def _before_step(self, *_: object) -> None:
         self._is_in_step = True
 
-    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+    def _after_step(self, optimizer: Optimizer) -> None:
         """Note the step, and no more: torch.compile may trace this."""
         if not self._is_in_step:  # a subclass's step may run the hooks again
             return
@@ -187,10 +181,7 @@ class DecayWatch:
         """The sum of the shares that unseen steps took while the outer multiplied them."""
 
     def start(self, manifest: Manifest, parameters: Mapping[str, Tensor]) -> None:
-        """Watch the synchronised parameters that this process holds.
-
-        Call it before `StepScaler.start`, so that its hooks see the scaled rates.
-        """
+        """Watch the synchronised parameters that this process holds."""
         count, dtypes = manifest.num_parameter_fragments, {one.name: one.dtype for one in manifest.tensors}
         slots = defaultdict[str, list[int]](list)
         for fragment in manifest.fragments[:count]:
@@ -199,12 +190,12 @@ class DecayWatch:
         self._slots = {id(parameters[name]): own for name, own in slots.items() if name in parameters}
         is_exact = all(dtypes[name] in EXACT_DTYPES for name in slots)
         self._margin = 1.0 if is_exact else ROUNDED_MARGIN
-        for optimizer, is_wrapper in nested_optimizers(self._optimizers):
+        for optimizer in nested_optimizers(self._optimizers):
             groups = getattr(optimizer, "param_groups", None)
             if groups is None:
                 continue
             watched = _Watched(optimizer, self._slots)
-            if is_wrapper and not watched.decays:
+            if is_wrapper(optimizer) and not watched.decays:
                 watched.close()
                 continue
             watched.is_reported = is_exact and all(decay_factor(optimizer, group) is not None for group in groups)
@@ -217,7 +208,7 @@ class DecayWatch:
             self._watched.pop().close()
         if self._thins:
             self._thins = False
-            private_names.dynamo_config.cache_size_limit //= 2
+            torch.compiler.config.recompile_limit //= 2
 
     def follow(
         self,
@@ -274,9 +265,8 @@ class DecayWatch:
         if watched.thinner is None and not watched.is_reported and self._lengthening > 1 and watched.decays:
             if not self._thins:
                 self._thins = True
-                private_names.dynamo_config.cache_size_limit *= 2  # a compiled update may need a graph for each decay
-            nested = [one for one, _ in nested_optimizers(self._optimizers)]
-            callers = [one for one in nested if any(held is watched.optimizer for held, _ in nested_optimizers([one]))]
+                torch.compiler.config.recompile_limit *= 2  # a compiled update may need a graph for each decay
+            callers = nested_optimizers(self._optimizers)
             watched.thinner = DecayThinner(watched.optimizer, callers, watched.is_lengthened)
         if watched.thinner is not None:
             watched.thinner.plan(len(steps), self._lengthening * self._margin if self._lengthening > 1 else 1)

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
 from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
+from isles.workers.learner.optimizers.adapter import nested_optimizers
 from isles.workers.learner.optimizers.copies import OptimizerParamCopies
 from isles.workers.learner.optimizers.declared_settings import DECLARED, DeclaredSettings
 from isles.workers.learner.optimizers.state import save_state
@@ -37,8 +38,7 @@ def single_optimizer(made: Optimizer) -> Optimizer:
 
 def uses_muon(optimizers: Sequence[Optimizer]) -> bool:
     """Return whether one of them is Muon. Its many implementations have only the name in common."""
-    wrapped = [getattr(one, "optimizer", one) for one in optimizers]  # as by Accelerate
-    return any("muon" in kind.__name__.lower() for one in (*optimizers, *wrapped) for kind in type(one).__mro__)
+    return any("muon" in kind.__name__.lower() for one in nested_optimizers(optimizers) for kind in type(one).__mro__)
 
 
 class InnerOptimizers:

@@ -4,19 +4,14 @@ A script may capture its graph before it imports isles. A graph is therefore rec
 samples of the optimizer's parameters or state. That look waits for the device, and is not repeated after a change.
 """
 
-from __future__ import annotations
-
-import sys
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
-from typing import Any, Final
+from collections.abc import Iterable
+from typing import Final
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from isles.workers.learner.shared_patch import SharedPatch
 from isles.workers.learner.tensors.dtensors import local
 from isles.workers.learner.tensors.inspection import has_memory
 from isles.workers.learner.tensors.samples import samples_on_host
@@ -32,16 +27,6 @@ def is_capturing() -> bool:
     if torch.compiler.is_compiling() or not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         return False
     return torch.cuda.is_current_stream_capturing()
-
-
-def on_replay(optimizers: Iterable[Optimizer], hook: Callable[[], None]) -> ExitStack:
-    """Call `hook` after each step that a CUDA graph takes for one of these optimizers, until the result is closed."""
-    undo = ExitStack()
-    for optimizer in optimizers:
-        watch = next((one for one in _PATCH.users if one.optimizer is optimizer), None) or _Watch(optimizer)
-        watch.add(hook)
-        undo.callback(watch.remove, hook)
-    return undo
 
 
 def sample_state(optimizers: Iterable[Optimizer]) -> list[Tensor]:
@@ -64,47 +49,22 @@ def _some_state(optimizer: Optimizer) -> list[object]:
     return [*some, *(value for one in map(state.get, some) if isinstance(one, dict) for value in one.values())]
 
 
-class _Watch:
-    """One optimizer, and what is known of each graph. All its hooks share the looks."""
+class GraphWatch:
+    """One optimizer, and what is known of each graph."""
 
     def __init__(self, optimizer: Optimizer) -> None:
-        self.optimizer = optimizer
-        self._hooks: list[Callable[[], None]] = []
+        self._optimizer = optimizer
         self._idle_replays: WeakKeyDictionary[object, int | None] = WeakKeyDictionary()
         """Graph -> its replays so far, or None once one of them has taken a step."""
 
-    def add(self, hook: Callable[[], None]) -> None:
-        if not self._hooks:
-            _PATCH.add(self)
-        self._hooks.append(hook)
-
-    def remove(self, hook: Callable[[], None]) -> None:
-        self._hooks.remove(hook)
-        if not self._hooks:
-            _PATCH.remove(self)
-
     def before_replay(self, graph: object) -> list[Tensor]:
-        """Return the samples for `after_replay`, if a look is due."""
+        """Return the samples for `has_stepped`, if a look is due."""
         if (count := self._idle_replays.get(graph, 0)) is None:
             return []
         self._idle_replays[graph] = count + 1
-        return sample_state([self.optimizer]) if count < FIRST_LOOKS or count.bit_count() == 1 else []
+        return sample_state([self._optimizer]) if count < FIRST_LOOKS or count.bit_count() == 1 else []
 
-    def after_replay(self, graph: object, before: list[Tensor]) -> None:
-        if before and has_changed(before, [self.optimizer]):
+    def has_stepped(self, graph: object, before: list[Tensor]) -> bool:
+        if before and has_changed(before, [self._optimizer]):
             self._idle_replays[graph] = None
-        if self._idle_replays[graph] is None:
-            for hook in self._hooks:
-                hook()
-
-
-def _replay(replay: Callable[[Any], None], graph: object) -> None:
-    """Pass over the graphs of torch itself. Those of torch.compile may take a step, but its hooks still run."""
-    is_torchs = sys._getframe(2).f_globals.get("__name__", "").startswith("torch.")  # noqa: SLF001
-    looks = [] if is_torchs else [(watch, watch.before_replay(graph)) for watch in _PATCH.users]
-    replay(graph)
-    for watch, before in looks:
-        watch.after_replay(graph, before)
-
-
-_PATCH: Final = SharedPatch[_Watch](replay_graph=_replay)
+        return self._idle_replays[graph] is None

@@ -15,17 +15,23 @@ import statistics
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from numbers import Real
-from typing import Any, Final
+from typing import Final
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from isles.proto.run.manifest import Manifest
-from isles.workers.learner.optimizers.copies import nested_optimizers, with_step_hooks
+from isles.workers.learner.optimizers.adapter import (
+    Adapter,
+    Group,
+    Subscriber,
+    has_hooks,
+    is_wrapper,
+    nested_optimizers,
+)
 from isles.workers.learner.optimizers.inner import uses_muon
-from isles.workers.learner.optimizers.replays import is_capturing, on_replay
-from isles.workers.learner.optimizers.step_hooks import StepHooks
+from isles.workers.learner.optimizers.replays import is_capturing
 
 SPECTRAL_STEP_MAX: Final = 0.1
 """Limit of the scaled rate times the width. The best rates of the measured models gave 0.2 to 0.4."""
@@ -62,28 +68,19 @@ class StepScaler:
         """The factor that any number of learners could have given that step."""
         self._optimizers = optimizers
         self._limit = 0.0
-        self._unscaled: list[tuple[dict[str, Any], float, float]] = []
-        """Each group that is scaled at the moment, with its own rate and the scaled one."""
         self._local_ids: set[int] = set()
-        self._split: list[tuple[Optimizer, dict[str, Any], list[Tensor]]] = []
-        """Each group that is split at the moment, with its optimizer and all its tensors."""
-        self._hooks = StepHooks(self._scale, self._restore)
-        self._replays = ExitStack()
+        self._hooks = ExitStack()
 
     def start(self, limit: float, local_tensors: Iterable[Tensor] = ()) -> None:
         """Scale all but `local_tensors` up to the rate `limit`, unless one of the optimizers is of another kind."""
         self._local_ids = set(map(id, local_tensors))
         nested = nested_optimizers(self._optimizers)
-        if not uses_muon(self._optimizers):  # SAM and containers may step these without a step of their own
-            self._optimizers = [optimizer for optimizer, is_wrapper in nested if not is_wrapper]
+        self._optimizers = [one for one in nested if not is_wrapper(one)]  # SAM may take only these steps
         shared = filter(self._is_shared, self._groups())
-        hookable = [with_step_hooks(optimizer) for optimizer in self._optimizers]
         is_adam = all("betas" in group and isinstance(group.get("lr"), Real) for group in shared)
-        if not is_adam or uses_muon(self._optimizers) or None in hookable:
-            return
-        self._limit = limit
-        self._hooks.install(filter(None, hookable), (optimizer for optimizer, _ in nested))
-        self._replays = on_replay(self._optimizers, self._stop_scaling)
+        if is_adam and not uses_muon(nested) and all(map(has_hooks, self._optimizers)):
+            self._limit = limit
+            self._hooks = Subscriber(change=self._scale, replayed=self._stop_scaling).follow(self._optimizers, nested)
 
     def follow(self, num_learners: float, peak: float) -> None:
         """Adopt the run's effective number of learners and its peak rate."""
@@ -92,60 +89,37 @@ class StepScaler:
     def close(self) -> None:
         """Stop scaling. Idempotent."""
         self._hooks.close()
-        self._replays.close()
 
     def _stop_scaling(self) -> None:
         """Leave the eager steps between replays unscaled too, so that the reported factor is that of all steps."""
         self._limit, self.factor, self.factor_max = 0.0, 1.0, 1.0
 
-    def _groups(self) -> list[dict[str, Any]]:
+    def _groups(self) -> list[Group]:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
 
-    def _is_shared(self, group: dict[str, Any]) -> bool:
+    def _is_shared(self, group: Group) -> bool:
         return not self._local_ids or not self._local_ids.issuperset(map(id, group["params"]))
 
-    def _highest(self, groups: list[dict[str, Any]], *keys: str) -> float:
+    def _highest(self, groups: list[Group], *keys: str) -> float:
         values = [group.get(key, 0.0) for group in groups if self._is_shared(group) for key in keys]
         return max([0.0, *(float(value) for value in values if isinstance(value, Real) and value < math.inf)])
 
-    def _scale(self, optimizer: Optimizer) -> bool:
+    def _scale(self, adapter: Adapter) -> None:
+        """Only torch's optimizers are known to keep no state by group. Others scale a group with its local tensors."""
+        optimizer = adapter.optimizer
         used = self._highest(optimizer.param_groups, "lr")
         self.peak = max(self.peak, used, self._highest(self._groups(), *DECLARED_KEYS))
         if not (shared := [group for group in optimizer.param_groups if self._is_shared(group)]):
-            return False
+            return
         scalable = [group for group in shared if isinstance(group["lr"], Real) and not _may_be_captured(group)]
         self.factor_max = max(1.0, self._limit / self.peak) if scalable and self.peak else 1.0
         self.factor = max(1.0, min(self.num_learners, self.factor_max))
         for group in scalable if self.factor > 1 else ():
-            self._split_off_local(optimizer, group)
-            rate, scaled = group["lr"], float(group["lr"]) * self.factor
-            self._unscaled.append((group, rate, scaled))
-            group["lr"] = scaled
-        return bool(self._unscaled)
-
-    def _split_off_local(self, optimizer: Optimizer, group: dict[str, Any]) -> None:
-        """Move a group's local tensors into a new group for one step.
-
-        Only torch's own optimizers are known to keep no state by group. With others, such a group is scaled whole.
-        """
-        tensors = group["params"]
-        if not self._local_ids or not type(optimizer).__module__.startswith("torch.optim"):
-            return
-        if kept := [tensor for tensor in tensors if id(tensor) in self._local_ids]:
-            self._split.append((optimizer, group, tensors))
-            optimizer.param_groups.append({**group, "params": kept})
-            group["params"] = [tensor for tensor in tensors if id(tensor) not in self._local_ids]
-
-    def _restore(self) -> None:
-        while self._split:
-            optimizer, group, tensors = self._split.pop()
-            group["params"] = tensors
-            optimizer.param_groups.pop()
-        while self._unscaled:
-            group, rate, scaled = self._unscaled.pop()
-            if group["lr"] == scaled:  # otherwise a schedule has set it since
-                group["lr"] = rate
+            has_local = self._local_ids and not self._local_ids.isdisjoint(map(id, group["params"]))
+            if has_local and type(optimizer).__module__.startswith("torch.optim"):
+                adapter.split(group, self._local_ids)
+            adapter.override(group, "lr", float(group["lr"]) * self.factor)
 
 
-def _may_be_captured(group: dict[str, Any]) -> bool:
+def _may_be_captured(group: Group) -> bool:
     return any(one.is_cuda for one in group["params"][:1]) if torch.compiler.is_compiling() else is_capturing()

@@ -6,12 +6,14 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any, Final
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
+
+from isles.workers.learner.optimizers.adapter import Subscriber, nested_optimizers
 
 POLL_SECONDS: Final = 0.02
 """Pause between two looks at a learner that another thread is stopping."""
@@ -43,7 +45,7 @@ class StepGate:
         self._lock = threading.RLock()
         self._calls: list[None] = []
         """One item for each running call. A list, because `pop` is atomic without the lock."""
-        self._hooks: list[RemovableHandle] = []
+        self._hooks = ExitStack()
         self._thread = threading.current_thread()
         self._is_leaving = self._has_stepped = self._sees_steps = self._was_training = False
 
@@ -59,9 +61,7 @@ class StepGate:
         """Begin to follow a learner that has joined its run."""
         self.name, self._leave, self.has_ranks = name, leave, has_ranks
         self._thread, self._is_leaving, self._was_training = threading.current_thread(), False, self._model.training
-        for optimizer in (getattr(one, "optimizer", one) for one in self._optimizers):  # as Accelerate wraps them
-            if hasattr(optimizer, "_optimizer_step_pre_hooks"):
-                self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
+        self._hooks = Subscriber(before=self._before_step).follow(nested_optimizers(self._optimizers))
         _OPEN[self] = None
 
     def end_step(self) -> None:
@@ -72,8 +72,7 @@ class StepGate:
         """Record that the calling thread drains or closes the learner. No step follows."""
         with self._lock:
             self._is_leaving, self._thread = True, threading.current_thread()
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._hooks.close()
 
     def close(self) -> None:
         """Record that the learner has left. Idempotent."""

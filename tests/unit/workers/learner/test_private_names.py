@@ -19,8 +19,8 @@ from isles import Learner
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", sorted(private_names.GLOBALS.keys() - private_names.FALLBACKS.keys()))
-def test_the_libraries_have_each_name_that_has_no_fallback(name):
+@pytest.mark.parametrize("name", sorted(private_names.GLOBALS))
+def test_the_libraries_have_each_name(name):
     import_bitsandbytes()
     assert getattr(private_names, name) is not None
 
@@ -38,9 +38,10 @@ def test_a_missing_member_is_reported_with_the_library_and_its_version():
     assert f"torch {torch.__version__} has no Tensor._local_tensor" in str(raised.value)
 
 
-def test_a_missing_module_gives_the_fallback(monkeypatch):
+def test_a_missing_module_is_reported(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch.utils.data._utils.worker", None)
-    assert private_names.loader_worker_loop is private_names.FALLBACKS["loader_worker_loop"]
+    with pytest.raises(UsageError, match=r"has no torch\.utils\.data\._utils\.worker"):
+        _ = private_names.loader_worker_loop
 
 
 @pytest.mark.long
