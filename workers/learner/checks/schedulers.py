@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from isles.proto.errors import ScriptError, UsageError
 from isles.proto.run.record import Budget
 from isles.workers.learner.checks.check import Check
-from isles.workers.learner.optimizers.copies import nested_optimizers
+from isles.workers.learner.optimizers.adapter import nested_optimizers
 from isles.workers.learner.private_names import SCHEDULER_MARK
 from isles.workers.learner.rates.schedulers import follows_metric
 from isles.workers.learner.rates.script_rates import LENGTH, OWN_STEPS, ScriptRates
@@ -27,7 +27,7 @@ class SchedulerCheck(Check):
     def __init__(self, rates: ScriptRates) -> None:
         super().__init__()
         self._rates = rates
-        self._optimizers = [one for one, _ in nested_optimizers(rates.optimizers)]
+        self._optimizers = nested_optimizers(rates.optimizers)
         self._has_plateau = False
         self._unchecked = [] if rates.is_own else self._optimizers
         """The optimizers that no step has seen with a scheduler."""

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from isles.proto.errors import ScriptError
 from isles.workers.learner.averages.horizon import is_copy
 from isles.workers.learner.checks.check import Check
-from isles.workers.learner.optimizers.copies import nested_optimizers
+from isles.workers.learner.optimizers.adapter import nested_optimizers
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.dtensors import local
 from isles.workers.learner.tensors.inspection import has_memory
@@ -88,7 +88,7 @@ class UndeclaredAverage(Check):
         return bool(torch.cosine_similarity(now - before, source - before, dim=0, eps=1e-30) > 0.5)
 
     def _is_optimizers(self, copy: Tensor) -> bool:
-        for optimizer, _ in nested_optimizers(self._optimizers):
+        for optimizer in nested_optimizers(self._optimizers):
             states = (state for state in getattr(optimizer, "state", {}).values() if isinstance(state, dict))
             trained = (one for group in optimizer.param_groups for one in group["params"])
             if any(one is copy for one in (*trained, *(value for state in states for value in state.values()))):

@@ -17,7 +17,7 @@ from isles.proto.messages import SCRIPT_TEXT_MAX
 from isles.proto.observability.script_observer import observer
 from isles.workers.learner.comm.file_settings import FILE_PREFIX, code_words, file_settings
 from isles.workers.learner.comm.harmless_text import shown_words, words_of
-from isles.workers.learner.optimizers.copies import nested_optimizers
+from isles.workers.learner.optimizers.adapter import is_wrapper, nested_optimizers
 from isles.workers.learner.optimizers.declared_settings import DeclaredSettings
 
 OWN_SETTINGS_MAX: Final = 128
@@ -34,7 +34,7 @@ def script_settings(optimizers: Sequence[Optimizer], *, is_private: bool, has_tr
     """
     files = {} if is_private else file_settings(Path(observer().directory), observer().inputs())
     found = {} if is_private else _command(sys.argv, _known_words(files))
-    inner = [optimizer for optimizer, is_wrapper in nested_optimizers(optimizers) if not is_wrapper]
+    inner = [optimizer for optimizer in nested_optimizers(optimizers) if not is_wrapper(optimizer)]
     if not (has_trained and any(getattr(optimizer, "state", None) for optimizer in inner)):
         found = _optimizers(inner, is_private=is_private) | found
 
