@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from isles.workers.learner.checks.module_hook import uncopied
 from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, nested_optimizers
 from isles.workers.learner.optimizers.replays import is_capturing
-from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.tensors.dtensors import local, overwrite
 
 
 @contextmanager
@@ -40,7 +40,8 @@ def unchanged(model: nn.Module, optimizers: Sequence[Optimizer], *, are_steps_hi
         for module, name, buffer, values in () if is_deferred else buffers:
             if getattr(module, name).shape == buffer.shape:  # otherwise it is a cache that has grown
                 setattr(module, name, buffer)
-                local(buffer.data).copy_(values)  # through `data`, since the backward pass may check its version
+                with torch.inference_mode(buffer.is_inference()):
+                    overwrite(buffer, values)
 
     with ExitStack() as hooks:
         hooks.callback(restore_buffers)
@@ -65,7 +66,7 @@ def undone_steps(
 
     def restore(*_: object) -> None:
         for parameter, values in () if is_capturing() else parameters:
-            local(parameter.data).copy_(values)
+            overwrite(parameter, values)
         after()
 
     with Subscriber(after=restore, replayed=restore).follow(nested_optimizers(optimizers)) as hooks:

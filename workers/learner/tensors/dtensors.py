@@ -37,6 +37,15 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
     return local_tensor_of(tensor) if is_dtensor(tensor) else tensor  # to_local() goes through autograd
 
 
+def overwrite(tensor: torch.Tensor, values: torch.Tensor) -> None:
+    """Copy into this rank's values, even expanded ones. A backward pass that checks the version does not notice."""
+    target, values = local(tensor.data), local(values)
+    if target.layout == torch.strided and 0 in target.stride():
+        index = tuple(slice(None if step else 1) for step in target.stride())
+        target, values = target[index], values[index]
+    target.copy_(values)
+
+
 def whole_box(shape: Sequence[int]) -> Box:
     return [[0, size] for size in shape]
 

@@ -405,10 +405,9 @@ def _place(name: str, tensor: torch.Tensor) -> _Place:
 
 
 def _covers_itself(tensor: torch.Tensor) -> bool:
-    """Return whether the tensor has more elements than its memory span can hold."""
-    if not tensor.numel():
-        return False
-    return tensor.numel() > 1 + sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
+    """Return whether the tensor is expanded, or has more elements than its memory span can hold."""
+    spans = [(size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True) if size > 1]
+    return bool(tensor.numel()) and (0 in spans or tensor.numel() > 1 + sum(spans))
 
 
 def _check_overlaps(owners: Mapping[_Place, TensorSpec]) -> None:

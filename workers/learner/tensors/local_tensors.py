@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import KEEP_LEDGER, ConfigError, ManifestError, NonFiniteError
-from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.tensors.dtensors import local, overwrite
 from isles.workers.learner.tensors.names import named_tensors
 
 EXAMPLES_MAX: Final = 3
@@ -82,11 +82,10 @@ def check_saved(parameters: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -
             )
 
 
-@torch.no_grad()
 def restore_parameters(parameters: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> None:
     """Copy values that passed `check_saved` into the local parameters."""
     for name, parameter in parameters.items():
-        local(parameter).copy_(local(saved[name]))
+        overwrite(parameter, saved[name])
 
 
 def restore_averages(averages: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> None:
