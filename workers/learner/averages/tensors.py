@@ -40,7 +40,8 @@ class AverageTensors(Mapping[str, Tensor]):
                 self._getters[f"{PREFIX}own:{key}"] = get
             elif source.requires_grad or not isinstance(source, nn.Parameter):
                 self._getters[PREFIX + names[id(source)]] = get
-                self._sources += [(PREFIX + names[id(source)], source)] if source.is_floating_point() else []
+                if source.is_floating_point() and 0 not in get().stride():  # an expanded buffer is a constant
+                    self._sources.append((PREFIX + names[id(source)], source))
 
     @property
     def pairs(self) -> list[tuple[Tensor, Tensor]]:
