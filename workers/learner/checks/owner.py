@@ -21,8 +21,11 @@ from isles.workers.learner.checks.loader_watch import LoaderWatch
 from isles.workers.learner.checks.optimizer_watch import OptimizerWatch
 from isles.workers.learner.checks.overflow_watch import OverflowWatch
 from isles.workers.learner.checks.set_order import find_ordered_set, set_order
+from isles.workers.learner.checks.undone_versions import UndoneVersions
 from isles.workers.learner.sync.events import StepReport
+from isles.workers.learner.task_names import BUILT_IN_TASKS
 from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.view import View
 
 REFUSALS: Final = (ManifestError, ScriptError)
 NOTE_NAME: Final = "refused-change.txt"
@@ -42,6 +45,7 @@ class Checks:
         self._local_tensors = local_tensors
         self._loads: LoadWatch
         self._audit: StateAudit | None = None
+        self._undone: UndoneVersions | None = None
         self._started: list[Check] = []
         self._after_step: list[Callable[[StepReport], None]] = []
         """Empty before the start and after `close`."""
@@ -69,6 +73,9 @@ class Checks:
         self._loads = LoadWatch(tensors, self._optimizers)
         self._audit = StateAudit(tensors, self._optimizers, self._local_tensors, is_strict=record.has_strict_checks)
         self.add(self._loads, self._audit, OptimizerWatch(tensors, self._optimizers), self.overflow)
+        if record.has_strict_checks and record.task not in BUILT_IN_TASKS:
+            self._undone = UndoneVersions(self._optimizers)
+            self.add(self._undone)
         if not is_private:
             self.add(self._batches)
         if record.has_strict_checks and not (is_private or record.task):
@@ -96,6 +103,10 @@ class Checks:
 
     def after_step(self, step: StepReport) -> None:
         self._run(self._after_step, step)
+
+    def after_sync(self, view: View) -> None:
+        if self._undone is not None:
+            self._undone.after_sync(view)
 
     def before_checkpoint(self) -> None:
         self._run([check.before_checkpoint for check in self._started])

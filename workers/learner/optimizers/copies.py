@@ -30,6 +30,8 @@ CONCORDANCE_MIN: Final = 0.9
 """Concordance correlation above which state counts as a copy: 1 is identical, 0 is unrelated."""
 SAMPLE_VALUES: Final = 1024
 """Target sample size per tensor. At most twice as many values are compared."""
+PARTIAL_VALUES_MIN: Final = 32
+"""If only some parameters have state of their size under a key, fewer values than these may agree by chance."""
 PLAIN: Final = ("torch.optim", "isles.workers.trainer.optim.muon")
 """Optimizers of these modules compute with no parameter copies. Wrappers around them are still inspected."""
 LOOSE: Final = "@"
@@ -154,12 +156,32 @@ class OptimizerParamCopies:
         tables = _tables(self._optimizer)
         for parameter in parameters:
             for state in tables:
-                kept = state.get(parameter)
-                for key, one in kept.items() if isinstance(kept, Mapping) else ():
-                    if isinstance(key, str) and isinstance(one, list | tuple):
-                        yield from ((local(parameter), f"{key}[{at}]", local(part)) for at, part in enumerate(one))
-                    elif isinstance(key, str):
-                        yield local(parameter), key, local(one)
+                for key, one in _leaves(state.get(parameter)):
+                    yield local(parameter), key, local(one)
+
+
+def _members(owner: object) -> Iterator[tuple[str, Any]]:
+    """Yield the entries or attributes of an object, and those of the plain objects among them."""
+    for name, held in _fields(owner).items():
+        if isinstance(name, str):
+            yield name, held
+            yield from ((f"{name}.{key}", one) for key, one in _fields(held).items() if isinstance(key, str))
+
+
+def _fields(owner: object) -> Mapping[Any, Any]:
+    """A module that an optimizer holds is the model, or one that must not move."""
+    if isinstance(owner, Mapping):
+        return owner
+    return {} if isinstance(owner, Tensor | nn.Module | Optimizer) else getattr(owner, "__dict__", {})
+
+
+def _leaves(state: object) -> Iterator[tuple[str, Any]]:
+    """Yield the values in the state of one parameter, each with its key."""
+    for key, one in _members(state):
+        if isinstance(one, list | tuple):
+            yield from ((f"{key}[{at}]", part) for at, part in enumerate(one))
+        else:
+            yield key, one
 
 
 def _is_capturable(optimizer: Optimizer) -> bool:
@@ -185,7 +207,7 @@ def _loose_table(optimizer: Any) -> dict[Tensor, dict[str, Tensor]]:
     live = {local(one).data_ptr() for one in _parameters_of(groups)}
     for owner, own_groups in owners:
         parameters = _parameters_of(own_groups)
-        for name, held in owner.items():
+        for name, held in _members(owner):
             for parameter, one in _pair(parameters, held) if name != "params" else ():
                 if _is_alike(local(parameter), local(one)) and local(one).data_ptr() not in live:
                     table[parameter][f"{LOOSE}{name}"] = one
@@ -199,7 +221,7 @@ def _pair(parameters: list[nn.Parameter], held: object) -> Iterable[tuple[Tensor
         return [(one, by_id[id(one)]) for one in parameters if id(one) in by_id] if by_id else ()
     parts = held if isinstance(held, list | tuple) else ()
     values = [one for part in parts for one in (part if isinstance(part, list | tuple) else [part])]
-    if not values or not all(map(torch.is_tensor, values)):
+    if not values or not all(one is None or torch.is_tensor(one) for one in values):
         return ()
     owners = parameters if len(values) == len(parameters) else [one for one in parameters if one.requires_grad]
     return zip(owners, values, strict=True) if len(owners) == len(values) else ()
@@ -217,11 +239,12 @@ def _is_alike(parameter: Tensor, value: Any) -> bool:
 
 
 def _classify(pairs: list[tuple[Tensor, Any]]) -> bool | None:
-    """Return whether all values are copies of their parameters, or None if they are constant or still missing."""
+    """Return whether the values of their parameters' size are copies, or None if they are constant or still missing."""
     pairs = [(one, value) for one, value in pairs if value is not None and not _is_count(one, value)]
-    if not all(_is_alike(one, value) for one, value in pairs):
+    alike = [(one, value) for one, value in pairs if _is_alike(one, value)]
+    if len(alike) < len(pairs) and sum(one.numel() for one, _ in alike) < PARTIAL_VALUES_MIN:
         return False
-    pairs = [(one, value) for one, value in pairs if one.numel()]
+    pairs = [(one, value) for one, value in alike if one.numel()]
     if not pairs:
         return None
     live, kept = _sample([one for one, _ in pairs]), _sample([value for _, value in pairs])

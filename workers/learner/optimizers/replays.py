@@ -42,10 +42,14 @@ def has_changed(before: list[Tensor], optimizers: Iterable[Optimizer]) -> bool:
     return len(now) != len(before) or not all(torch.equal(*pair) for pair in zip(before, now, strict=True))
 
 
+def some_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Return a few of the trained parameters, evenly spaced."""
+    trained = [one for group in getattr(optimizer, "param_groups", ()) for one in group["params"] if one.requires_grad]
+    return trained[:: len(trained) // SAMPLED_PARAMETERS + 1]
+
+
 def _some_state(optimizer: Optimizer) -> list[object]:
-    groups, state = getattr(optimizer, "param_groups", ()), getattr(optimizer, "state", {})
-    trained = [one for group in groups for one in group["params"] if one.requires_grad]
-    some = trained[:: len(trained) // SAMPLED_PARAMETERS + 1]
+    some, state = some_parameters(optimizer), getattr(optimizer, "state", {})
     return [*some, *(value for one in map(state.get, some) if isinstance(one, dict) for value in one.values())]
 
 
