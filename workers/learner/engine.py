@@ -314,6 +314,7 @@ class Engine:
     def _follow_run(self) -> None:
         """Set the rates of the next step, or leave because of a signal or a lost broker."""
         self.scaler.follow(*self.view.scaling)
+        self.options.checks.after_sync(self.view)
         for call in self.after_sync:
             call()
         if self.session.has_lost_broker():
