@@ -104,3 +104,25 @@ def test_a_callback_reports_the_decay_of_its_scripts_rates(cluster, tmp_path, mo
         steps=12
     )
     assert sum(decay[0] for decay in reports) == pytest.approx(0.01 * sum(script.rates), rel=1e-3)
+
+
+def test_the_other_rows_of_a_tensor_with_a_restored_one_have_their_decay_thinned(cluster):
+    def restoring(parameters, **settings):
+        parameters = list(parameters)
+        optimizer = torch.optim.AdamW(parameters, **settings)
+        optimizer.register_step_post_hook(lambda *_: parameters[0].data[0].fill_(1))
+        return optimizer
+
+    assert train(cluster, 3, optimizer=restoring)[1], "the other tensors have a report"
+    cold = read_parameters(cluster.folder).tensors()["cold"]
+    assert 0.9 < cold[1:].mean().item() / (1 - RATE * DECAY) ** STEPS < 1.8
+    assert cold[0].eq(1).all()
+
+
+def test_a_row_of_padding_leaves_the_decay_reported(cluster):
+    def padded(parameters, **settings):
+        parameters = list(parameters)
+        parameters[0].data[0] = 0
+        return torch.optim.AdamW(parameters, **settings)
+
+    assert train(cluster, 3, optimizer=padded)[0] * 8 / 7 == pytest.approx(1, abs=0.1)

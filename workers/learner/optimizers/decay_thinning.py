@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import torch
 from torch.optim import Optimizer
 
 from isles.workers.learner.optimizers.adapter import Adapter, Group, Subscriber
@@ -34,10 +35,15 @@ class DecayThinner:
         """Steps with a decay that are due."""
         self._resting: list[int] = []
         """The groups without a decay in the next step, by index: `load_state_dict` replaces them."""
+        self._only: set[int] | None = None
         self._hooks = Subscriber(change=self._rest).follow([optimizer], callers)
 
-    def plan(self, num_steps: int, lengthening: float) -> None:
-        """Count the steps since the last call, and decide whether those until the next one decay."""
+    def plan(self, num_steps: int, lengthening: float, only: set[int] | None = None) -> None:
+        """Count the steps since the last call, and decide whether those until the next one decay.
+
+        With `only`, it thins just the tensors with these IDs, and no compiled step: each set would need a graph.
+        """
+        self._only = only
         self._owed += num_steps / lengthening - (0 if self._owed < 1 else num_steps)
         if lengthening == 1:
             self._owed = 1.0
@@ -49,6 +55,9 @@ class DecayThinner:
         self._hooks.close()
 
     def _rest(self, adapter: Adapter) -> None:
-        for at, group in enumerate(self._optimizer.param_groups if self._resting else ()):
-            if at in self._resting and not is_capturing():  # a graph would keep this step's decay for ever
-                adapter.override(group, "weight_decay", NEGLIGIBLE * group["weight_decay"])
+        if (self._only is not None and torch.compiler.is_compiling()) or not self._resting or is_capturing():
+            return  # a CUDA graph would keep this step's decay for ever
+        for group in [group for at, group in enumerate(self._optimizer.param_groups) if at in self._resting]:
+            if self._only is None or not self._only.isdisjoint(map(id, group["params"])):
+                resting = group if self._only is None else adapter.split(group, self._only)
+                adapter.override(resting, "weight_decay", NEGLIGIBLE * group["weight_decay"])

@@ -174,6 +174,9 @@ class DecayWatch:
         self._late: tuple[list[tuple[Optimizer, Step]], HostCopy] | None = None
         """Steps that wait for numbers from a GPU."""
         self._lengthening = self._margin = 1.0
+        self._still_slots: set[int] = set()
+        self._still: set[int] = set()
+        """The IDs of the parameters that have those slots."""
         self._thins = False
         self._num_steps = 0
         self._checked_progress: float | None = None
@@ -216,6 +219,7 @@ class DecayWatch:
         progress: Callable[[], float],
         run_steps: Callable[[], float] = lambda: math.inf,
         *,
+        unreported: Sequence[int] = (),
         has_copies: bool = False,
         may_refuse: bool = True,
     ) -> None:
@@ -225,6 +229,7 @@ class DecayWatch:
             lengthening: The result of `decay_lengthening` for the newest version.
             progress: Returns the finished share of the run.
             run_steps: Returns the steps that one worker would need for the whole run, or 0 while that is unknown.
+            unreported: The slots whose last delta had a still row, and so no report. Their decay is thinned instead.
             has_copies: Whether an optimizer keeps copies of the parameters. It may return to them, as Lookahead does.
             may_refuse: False for a run of an earlier release.
 
@@ -232,6 +237,9 @@ class DecayWatch:
             ScriptError: If a decay can be neither reported nor thinned, and would be harmful.
         """
         self._lengthening = lengthening
+        if (still := set(unreported)) != self._still_slots:
+            self._still_slots = still
+            self._still = {key for key, slots in self._slots.items() if not still.isdisjoint(slots)}
         for one in self._watched:
             one.is_reported &= not has_copies
             if one.is_replayed and may_refuse and not (one.is_reported or one.is_judged) and (total := run_steps()):
@@ -262,14 +270,15 @@ class DecayWatch:
         if not steps:
             return steps
         watched.has_stepped = True
-        if watched.thinner is None and not watched.is_reported and self._lengthening > 1 and watched.decays:
+        only = self._still if watched.is_reported else None
+        if watched.thinner is None and (only is None or only) and self._lengthening > 1 and watched.decays:
             if not self._thins:
                 self._thins = True
                 torch.compiler.config.recompile_limit *= 2  # a compiled update may need a graph for each decay
             callers = nested_optimizers(self._optimizers)
             watched.thinner = DecayThinner(watched.optimizer, callers, watched.is_lengthened)
         if watched.thinner is not None:
-            watched.thinner.plan(len(steps), self._lengthening * self._margin if self._lengthening > 1 else 1)
+            watched.thinner.plan(len(steps), self._lengthening * self._margin if self._lengthening > 1 else 1, only)
         return steps
 
     def _count(

@@ -194,6 +194,21 @@ def test_a_wrapper_that_may_return_to_earlier_weights_has_its_decay_thinned():
     assert run.applied() == pytest.approx([5 * RATE * DECAY] * 3, rel=2e-3)
 
 
+def test_only_a_tensor_without_a_report_is_thinned_and_only_while_it_has_none():
+    run, whole = Watched(optim.AdamW), 20 * RATE * DECAY
+    scaler = StepScaler([run.optimizer])
+    scaler.start(limit=1.0, local_tensors=[run.weights["c"]])
+    scaler.follow(2, RATE)
+    assert run.train_in_run(20, unreported=[0]) == pytest.approx([whole / 2, 2 * whole, whole], rel=2e-3)
+    assert run.applied() == pytest.approx([whole / 2, 2 * whole, whole], rel=2e-3)
+    assert [(len(one["params"]), one["lr"], one["weight_decay"]) for one in run.optimizer.param_groups] == [
+        (3, RATE, DECAY)
+    ]
+    assert run.train_in_run(20) == pytest.approx([2 * whole, 2 * whole, whole], rel=2e-3)
+    scaler.close()
+    run.watch.close()
+
+
 def test_a_wrappers_own_decay_is_thinned_and_that_of_its_adamw_reported():
     run, whole = Watched(Composite), 20 * RATE * DECAY
     assert run.train_in_run(20) == pytest.approx([0, whole, whole], rel=2e-3)
