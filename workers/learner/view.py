@@ -39,7 +39,8 @@ class View:
     scaling: tuple[float, float] = 1.0, 0.0
     """The number of workers and the run's peak rate, for step scaling."""
     decay_lengthening: float = 1.0
-    """For `DecayWatch.follow`, like the next."""
+    """For `DecayWatch.follow`, like the next two."""
+    unreported_decay: list[int] = field(default_factory=list)
     has_parameter_copies: bool = False
     budget_reached: bool = False
     is_finished: bool = False

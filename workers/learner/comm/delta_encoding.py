@@ -12,7 +12,7 @@ from isles.proto.codec.torch_codec import encode_with_stats
 from isles.proto.messages import BlobRef, Contribution
 from isles.proto.run.codec_names import CodecName
 from isles.proto.runtime.digests import digest_of
-from isles.workers.learner.sync.decay import Decay, report_of
+from isles.workers.learner.sync.decay import Decay, report_of, tensor_slot
 from isles.workers.learner.sync.delta_buffers import Taken
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.sync.parts import Quantised
@@ -26,6 +26,8 @@ class Encoded:
 
     contribution: Contribution
     payload: bytes
+    unreported: tuple[int, ...] = ()
+    """The `tensor_slot` of each tensor whose decay the delta does not bear out."""
 
 
 def encode_delta(command: Taken | Quantised, flat: FlatModel) -> Encoded | None:
@@ -54,7 +56,9 @@ def encode_delta(command: Taken | Quantised, flat: FlatModel) -> Encoded | None:
         encoded = (command.directions.encode if command.directions else encode_contribution)(codec, *vectors)
     if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
         return None
-    return Encoded(_contribution(command.take, codec, encoded.payload, decay), encoded.payload)
+    pairs, count = enumerate(zip(command.take.decay, decay, strict=False)), flat.manifest.num_parameter_fragments
+    unreported = tuple(tensor_slot(fragment, index, count) for index, (taken, kept) in pairs if taken != kept)
+    return Encoded(_contribution(command.take, codec, encoded.payload, decay), encoded.payload, unreported)
 
 
 def _buffer_values(command: Taken, flat: FlatModel) -> torch.Tensor | None:

@@ -152,6 +152,8 @@ class CommThread:
         """Payloads of open contributions; other threads only read."""
         self.decay_lengthening = 1.0
         """Of the newest version of trained parameters."""
+        self.unreported: dict[int, tuple[int, ...]] = {}
+        """`Encoded.unreported` of each fragment's newest contribution; replaced as a whole."""
         self.estimate: Estimate | None = None
         """From the broker's last answer to PROGRESS; None until the first."""
         self.answered_request: RequestShards | None = None
@@ -370,6 +372,7 @@ class CommThread:
             return
         if encoded is not None:
             self.payloads[named] = encoded.payload
+            self.unreported = self.unreported | {named.fragment: encoded.unreported}
             self.costs.add("encode", self._take_work_seconds(), named.fragment)
             self.costs.add("bytes_up", len(encoded.payload), named.fragment)
         self.mailbox.post(PayloadEncoded(named, is_zero=encoded is None), is_urgent=encoded is None)

@@ -119,6 +119,10 @@ class LiveView:
         return self._parts.comm_thread.decay_lengthening
 
     @property
+    def unreported_decay(self) -> list[int]:
+        return [slot for slots in self._parts.comm_thread.unreported.values() for slot in slots]
+
+    @property
     def has_parameter_copies(self) -> bool:
         return any(self._parts.executor.is_copy_by_key.values())
 

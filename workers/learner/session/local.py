@@ -185,6 +185,7 @@ class LocalSession(LearnerSession):
             view.decay_lengthening,
             lambda: view.progress,
             lambda: (record.budget.tokens or math.inf) * view.num_steps / view.tokens if view.tokens else 0,
+            unreported=view.unreported_decay,
             has_copies=has_copies,
             may_refuse=may_refuse,
         )
