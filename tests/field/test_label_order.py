@@ -14,16 +14,16 @@ from isles.workers.learner.comm.labels import stated_labels
 LABELS = ["benign", "malignant"]
 
 
-def classifier(labels):
+def classifier(labels, num_outputs=0):
     """The config is on an inner module, as under DDP, PEFT or Lightning."""
-    inner = nn.ModuleDict({"body": nn.Linear(3, 2), "head": nn.Linear(2, len(labels) or 2)})
+    inner = nn.ModuleDict({"body": nn.Linear(3, 4), "head": nn.Linear(4, num_outputs or len(labels) or 2)})
     inner.config = BertConfig(id2label=dict(enumerate(labels))) if labels else BertConfig()
     return nn.ModuleDict({"inner": inner})
 
 
-def join(address, name, labels, **options):
-    model, log = classifier(labels), ListLogger()
-    options |= {"budget": Budget(tokens=100), "private_data": True, "checkpoint_dir": None, "log": log}
+def join(address, name, labels, num_outputs=0, **options):
+    model, log = classifier(labels, num_outputs), ListLogger()
+    options = {"budget": Budget(tokens=100), "private_data": True, "checkpoint_dir": None, "log": log} | options
     with Learner(model, torch.optim.SGD(model.parameters()), broker=address, learner=name, **options):
         return log.events()
 
@@ -49,9 +49,23 @@ def test_a_local_head_has_its_own_labels(address):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("first", "second"), [(LABELS, []), ([], LABELS)])
-def test_a_site_is_warned_if_only_one_side_names_its_labels(address, first, second):
+def test_a_new_site_is_refused_if_only_one_side_names_its_labels(address, first, second):
     join(address, "north", first)
-    assert "labels.unchecked" in join(address, "south", second)
+    with pytest.raises(ManifestMismatchError, match="names none"):
+        join(address, "south", second)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("first", "second"), [(LABELS, []), ([], LABELS)])
+def test_a_site_that_resumes_is_only_warned_of_that(address, tmp_path, first, second):
+    join(address, "north", first, checkpoint_dir=tmp_path / "north")
+    assert "labels.unchecked" in join(address, "north", second, checkpoint_dir=tmp_path / "north")
+
+
+def test_the_labels_of_a_head_with_one_logit_are_compared_beside_local_tensors(address):
+    join(address, "north", LABELS, 1, local_tensors=["*.body"])
+    with pytest.raises(ManifestMismatchError, match="label 0 is 'malignant' here"):
+        join(address, "south", LABELS[::-1], 1, local_tensors=["*.body"])
 
 
 @pytest.mark.parametrize(

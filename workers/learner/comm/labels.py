@@ -37,8 +37,11 @@ def stated_labels(model: nn.Module, local_tensors: Sequence[str] = ()) -> str:
     return text[: LABELS_CHARACTERS_MAX - len(rest)] + rest
 
 
-def check_labels(record: RunRecord, own: str, log: Logger) -> None:
-    """Raise ManifestMismatchError if the run has other labels. Warn a site whose labels cannot be compared."""
+def check_labels(record: RunRecord, own: str, log: Logger, *, resumes: bool) -> None:
+    """Raise ManifestMismatchError if the run has other labels, or if those of a new site cannot be compared.
+
+    In a run without names, two later sites could number theirs differently. A site that `resumes` is only warned.
+    """
     if own == record.labels or record.task in BUILT_IN_TASKS:  # those tasks number the labels by the run's list
         return
     if own and record.labels:
@@ -46,10 +49,10 @@ def check_labels(record: RunRecord, own: str, log: Logger) -> None:
     if PRIVATE_SITES in record.features:
         named, unnamed = ("This site's model", "the run") if own else ("The run", "this site's model")
         listed = _listed((own or record.labels).split("\n"))
-        text = (
-            f"{named} has the labels {listed}, but {unnamed} names none, so they were not compared. Check that all "
-            "sites number their labels alike, and give every site's model an id2label."
-        )
+        remedy = "Give every site's model an id2label" + (", and begin a new run." if own else " in this order.")
+        text = f"{named} has the labels {listed}, but {unnamed} names none, so their numbers may differ. {remedy}"
+        if record.has_strict_checks and not resumes:
+            raise ManifestMismatchError(text)
         log.warning("labels.unchecked", text=text)
 
 
@@ -73,8 +76,9 @@ def _in_order(names: object) -> list[str]:
 
 
 def _has_shared_head(model: nn.Module, num_labels: int, local_tensors: Sequence[str]) -> bool:
-    """The head is the last matrix with a row for each label."""
-    heads = [weight for weight in model.parameters() if weight.dim() > 1 and len(weight) == num_labels]
+    """The head is the last matrix with a row for each label, or else the last matrix, as with a single logit."""
+    matrices = [weight for weight in model.parameters() if weight.dim() > 1]
+    heads = [weight for weight in matrices if len(weight) == num_labels] or matrices
     return bool(heads) and all(tensor is not heads[-1] for tensor in find_local_tensors(model, local_tensors))
 
 
