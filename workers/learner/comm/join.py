@@ -224,7 +224,7 @@ class Joiner:
                 f"Run {record.run} has local_tensors = {list(patterns)}, but this worker has "
                 f"{list(self._local_tensors)}. Give every worker the same patterns; they are fixed when a run starts."
             )
-        check_labels(record, self._labels, self._log)
+        check_labels(record, self._labels, self._log, resumes=bool(self._resumes))
         tensors, manifest = self._tensors, Manifest.from_text(record.manifest)
         if manifest.mismatch(tensors.specs, tensors.aliases):  # the run may have wrapper prefixes, or other roles
             tensors = self._describe(tensors.model, manifest.names, manifest.roles)
