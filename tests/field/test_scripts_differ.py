@@ -9,7 +9,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 from tokenizers import Tokenizer, models
 from torch import nn
-from torch.utils.data import DataLoader, Subset, get_worker_info
+from torch.utils.data import DataLoader, Subset, TensorDataset, get_worker_info
 from transformers import PreTrainedTokenizerFast
 
 from isles import Budget, Learner
@@ -39,7 +39,7 @@ def join(address):
         with Learner(model, torch.optim.SGD(model.parameters()), broker=address, **options) as learner:
             if rows is not None:
                 sampler = LeasedSampler(learner, rows, 2)
-                next(sampler.batches(DataLoader(rows, batch_sampler=sampler)))
+                next(sampler.batches(DataLoader(rows, batch_sampler=sampler, collate_fn=list)))
         return [fields["text"] for _, event, fields in log.records if event == "data.differs"]
 
     return join
@@ -120,6 +120,49 @@ def test_another_split_of_floats_is_refused(join):
     join(net(), Subset(points, range(90)))
     with pytest.raises(ManifestMismatchError, match="in: split"):
         join(net(), Subset(points, range(10, 100)))
+
+
+POINTS, TARGETS = torch.randn(2, 100, 3, 8, 8, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize(
+    ("inputs", "targets", "field"),
+    [(POINTS.flip(0), TARGETS, 0), (POINTS, -TARGETS, 1), (POINTS, 100 * TARGETS, 1), (POINTS + 0.5, TARGETS, 0)],
+    ids=["rows", "targets", "unit", "normalisation"],
+)
+def test_other_floats_are_refused(join, inputs, targets, field):
+    join(net(), TensorDataset(POINTS, TARGETS[:, 0, 0, 0]))
+    with pytest.raises(ManifestMismatchError, match=rf"in: floats of field {field}\. "):
+        join(net(), TensorDataset(inputs, targets[:, 0, 0, 0]))
+
+
+class Noisy(list):
+    def __getitem__(self, index):
+        return super().__getitem__(index) + torch.randn(())
+
+
+def test_floats_that_are_rounded_or_augmented_are_not_refused(join):
+    join(net(), list(POINTS))
+    for rows in (list(POINTS.half()), list(POINTS + 0.02 * TARGETS), Noisy(POINTS), [one.numpy() for one in POINTS]):
+        assert join(net(), rows) == []
+
+
+def test_a_run_whose_sample_has_no_floats_admits_any(join, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr("isles.workers.learner.data.leased_batches.sample_data", lambda _: {"length": "100"})
+        join(net(), list(POINTS))
+    assert join(net(), list(TARGETS)) == []
+
+
+@pytest.mark.parametrize(("first", "second"), [(64, 128), (128, 64), (128, None)])
+def test_another_max_length_is_refused(join, first, second):
+    words = random.Random(0)
+    texts = [[words.randrange(5000) for _ in range(words.randrange(20, 200))] for _ in range(100)]
+    join(net(), [{"ids": text[:first]} for text in texts])
+    [warning] = join(net(), [{"ids": [7, *text][:first]} for text in texts])
+    assert "The rows are the same, but edited" in warning
+    with pytest.raises(ManifestMismatchError, match=r"in: field ids\. .*the same .*max_length"):
+        join(net(), [{"ids": text[:second]} for text in texts])
 
 
 def chats(date, seed=0, masked=0.0):
@@ -203,7 +246,8 @@ def test_only_fields_that_are_equal_on_every_machine_are_sampled_and_no_generato
         return random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist()
 
     before = states()
-    assert list(sample_data(DataLoader(Augmented(ROWS)))) == ["length", "field 7", "field 8", "rows of field 8"]
+    keys = ["length", "field 7", "field 8", "rows of field 8", *(f"floats of field {at}" for at in (3, 4, 5))]
+    assert list(sample_data(DataLoader(Augmented(ROWS)))) == keys
     assert states() == before
 
 
