@@ -565,6 +565,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """The unit of the budget and of all other counts of tokens: `tokens`, `examples` or `steps`."""
     has_strict_checks: bool = False
     """Whether the refusals that release 0.14 added apply. An earlier run must resume without them."""
+    has_stricter_checks: bool = False
+    """The same for those of release 0.15."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

@@ -42,6 +42,7 @@ class ScriptDriver:
             if options.privacy is None:  # whose guard keeps the generators secret
                 self._reseed()
             self._start_rates()
+            self.schedulers.refuses_idle = engine.record.has_stricter_checks
             options.checks.add(self.schedulers)
             if not has_passes and engine.record.has_strict_checks:
                 self._watch_counts()
@@ -65,6 +66,8 @@ class ScriptDriver:
     def _watch_counts(self) -> None:
         engine, options = self.engine, self.engine.options
         self._is_checking_length = True
+        if not engine.record.has_stricter_checks:
+            return
         options.checks.add(IgnoredEnd(lambda: engine.view, options.clock, lambda: bool(engine.signals.received)))
         if self.rates.is_hand_set:
             may_fall, has_plateau = self.progress.explains_fall, self.schedulers.has_plateau

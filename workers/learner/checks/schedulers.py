@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from isles.proto.errors import ScriptError, UsageError
 from isles.proto.run.record import Budget
 from isles.workers.learner.checks.check import Check
-from isles.workers.learner.optimizers.copies import nested_optimizers
+from isles.workers.learner.optimizers.adapter import nested_optimizers
 from isles.workers.learner.private_names import SCHEDULER_MARK
 from isles.workers.learner.rates.schedulers import follows_metric
 from isles.workers.learner.rates.script_rates import LENGTH, OWN_STEPS, ScriptRates
@@ -26,8 +26,10 @@ class SchedulerCheck(Check):
 
     def __init__(self, rates: ScriptRates) -> None:
         super().__init__()
+        self.refuses_idle = False
+        """Whether to refuse a scheduler with a length that the script leaves out, while it steps another."""
         self._rates = rates
-        self._optimizers = [one for one, _ in nested_optimizers(rates.optimizers)]
+        self._optimizers = nested_optimizers(rates.optimizers)
         self._has_plateau = False
         self._unchecked = [] if rates.is_own else self._optimizers
         """The optimizers that no step has seen with a scheduler."""
@@ -50,7 +52,7 @@ class SchedulerCheck(Check):
         if name := next((one.name for one in self._rates.called if one.is_irregular), None):
             raise self._unfollowed(f"steps {name} in only some steps, so the other workers would miss those calls")
         driven = self._rates.driven
-        for idle in (one for one in driven if not one.num_calls):
+        for idle in (one for one in driven if self.refuses_idle and not one.num_calls):
             same = (one for one in driven if one.optimizer is idle.optimizer and driven[one] == driven[idle])
             if other := next((one for one in same if one.num_calls > 1), None):
                 raise ScriptError(

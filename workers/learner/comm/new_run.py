@@ -89,5 +89,6 @@ class NewRun:
             token_unit=self.token_unit,
             has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
             has_strict_checks=True,
+            has_stricter_checks=True,
             features=used,
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))

@@ -2,14 +2,13 @@
 
 import math
 from collections.abc import Iterator
-from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, Literal
 
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Budget
 from isles.workers.learner.loop.script_loader import ScriptLoader
-from isles.workers.learner.optimizers.copies import with_step_hooks
+from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, nested_optimizers
 from isles.workers.learner.script import ScriptDriver
 from isles.workers.learner.session.alone import AloneSession
 
@@ -46,11 +45,8 @@ class AloneLoop:
         if self._has_begun:
             raise UsageError("This loop can be iterated only once. Put all training into one loop.")
         self._has_begun, engine = True, self._script.engine
-        with ExitStack() as hooks:
-            hooks.callback(engine.hooks.close)
-            for optimizer in filter(None, map(with_step_hooks, engine.options.optimizers[:1])):
-                hooks.enter_context(optimizer.register_step_pre_hook(lambda *_: self._script.rates.follow()))
-                hooks.enter_context(optimizer.register_step_post_hook(self._after_step))
+        steps = Subscriber(lambda _: self._script.rates.follow(), self._after_step, replayed=self._after_step)
+        with engine.hooks, steps.follow([*filter(has_hooks, nested_optimizers(engine.options.optimizers))][:1]):
             for number in self._numbers:
                 engine.poll()
                 if engine.view.is_finished or engine.stop_requested:

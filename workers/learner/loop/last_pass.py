@@ -10,9 +10,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.workers.learner.checks.module_hook import uncopied
-from isles.workers.learner.optimizers.copies import nested_optimizers, with_step_hooks
-from isles.workers.learner.optimizers.replays import is_capturing, on_replay
-from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, nested_optimizers
+from isles.workers.learner.optimizers.replays import is_capturing
+from isles.workers.learner.tensors.dtensors import local, overwrite
 
 
 @contextmanager
@@ -40,7 +40,8 @@ def unchanged(model: nn.Module, optimizers: Sequence[Optimizer], *, are_steps_hi
         for module, name, buffer, values in () if is_deferred else buffers:
             if getattr(module, name).shape == buffer.shape:  # otherwise it is a cache that has grown
                 setattr(module, name, buffer)
-                local(buffer.data).copy_(values)  # through `data`, since the backward pass may check its version
+                with torch.inference_mode(buffer.is_inference()):
+                    overwrite(buffer, values)
 
     with ExitStack() as hooks:
         hooks.callback(restore_buffers)
@@ -65,14 +66,11 @@ def undone_steps(
 
     def restore(*_: object) -> None:
         for parameter, values in () if is_capturing() else parameters:
-            local(parameter.data).copy_(values)
+            overwrite(parameter, values)
         after()
 
-    nested = [one for one, _ in nested_optimizers(optimizers)]
-    with on_replay(nested, restore) as hooks:
-        for optimizer in filter(None, set(map(with_step_hooks, nested))):
-            hooks.callback(optimizer.register_step_post_hook(restore).remove)
-        if are_steps_hidden or None in map(with_step_hooks, optimizers):
+    with Subscriber(after=restore, replayed=restore).follow(nested_optimizers(optimizers)) as hooks:
+        if are_steps_hidden or not all(any(map(has_hooks, nested_optimizers([one]))) for one in optimizers):
             hooks.callback(restore)
         yield
 

@@ -20,32 +20,23 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from isles.proto.codec.torch_codec import HOST
-from isles.workers.learner.optimizers.replays import is_capturing, on_replay
+from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, is_wrapper, nested_optimizers
+from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.tensors.dtensors import local
 
 CONCORDANCE_MIN: Final = 0.9
 """Concordance correlation above which state counts as a copy: 1 is identical, 0 is unrelated."""
 SAMPLE_VALUES: Final = 1024
 """Target sample size per tensor. At most twice as many values are compared."""
+PARTIAL_VALUES_MIN: Final = 32
+"""If only some parameters have state of their size under a key, fewer values than these may agree by chance."""
 PLAIN: Final = ("torch.optim", "isles.workers.trainer.optim.muon")
 """Optimizers of these modules compute with no parameter copies. Wrappers around them are still inspected."""
 LOOSE: Final = "@"
 """Begins the key of tensors outside `state`, which a checkpoint lacks."""
 _NO_COPIES: Final = nullcontext()
-
-
-def with_step_hooks(optimizer: Optimizer) -> Optimizer | None:
-    """Return the outermost optimizer that has step hooks. A wrapper may lack those that its inner optimizer has."""
-    return next((inner for inner, _ in _nested(optimizer) if hasattr(inner, "_optimizer_step_post_hooks")), None)
-
-
-def nested_optimizers(optimizers: Iterable[Optimizer]) -> list[tuple[Optimizer, bool]]:
-    """Return these optimizers and all that they hold, once each, with whether it wraps others."""
-    found = (pair for optimizer in optimizers for pair in _nested(optimizer, (list, tuple, dict)))
-    return list({id(pair[0]): pair for pair in found}.values())
 
 
 class OptimizerParamCopies:
@@ -54,27 +45,21 @@ class OptimizerParamCopies:
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
         self._is_plain = type(optimizer).__module__.startswith(PLAIN)
-        self._hook: RemovableHandle | None = None
-        self._replays = ExitStack()
+        self._hooks = ExitStack()
         self._has_inspected = self._is_replayed = False
         self.is_copy_by_key: dict[str, bool] = {}
         """Optimizer state key -> whether it holds parameter copies."""
 
     def start(self) -> None:
         """Install a hook that inspects the state after the optimizer's first step."""
-        self._replays.enter_context(on_replay((one for one, _ in _nested(self._optimizer)), self._after_replay))
-        if not self._is_plain and (hookable := with_step_hooks(self._optimizer)):
-            self._hook = hookable.register_step_post_hook(self._after_step)
+        nested = nested_optimizers([self._optimizer])
+        self._hooks = Subscriber(replayed=self._after_replay).follow(nested)
+        if not self._is_plain:  # a wrapper's state is complete only after its own step
+            self._hooks.enter_context(Subscriber(after=self._after_step).follow([*filter(has_hooks, nested)][:1]))
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
-        self._replays.close()
-        self._remove_step_hook()
-
-    def _remove_step_hook(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-            self._hook = None
+        self._hooks.close()
 
     def following(self, parameters: Iterable[nn.Parameter]) -> AbstractContextManager[None]:
         """Return a context that, on exit, adds the parameters' changes to their copies.
@@ -86,8 +71,6 @@ class OptimizerParamCopies:
     @contextmanager
     def _following(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
         self.inspect()
-        if self._has_inspected:
-            self._remove_step_hook()  # not from within the hook, while torch iterates over the hooks
         followed = [(one, one.detach().clone(), copies) for one, copies in self._find(parameters).items()]
         yield
         with torch.no_grad():
@@ -116,7 +99,7 @@ class OptimizerParamCopies:
 
         A CUDA graph would go on writing to freed tensors, so the state that one may hold is set to zero instead.
         """
-        owners = [(one, _is_capturable(one)) for one, is_wrapper in _nested(self._optimizer) if not is_wrapper]
+        owners = [(one, _is_capturable(one)) for one in nested_optimizers([self._optimizer]) if not is_wrapper(one)]
         for parameter in parameters:
             for owner, is_capturable in owners:
                 if parameter.is_cuda and (is_capturable or self._is_replayed):
@@ -173,12 +156,32 @@ class OptimizerParamCopies:
         tables = _tables(self._optimizer)
         for parameter in parameters:
             for state in tables:
-                kept = state.get(parameter)
-                for key, one in kept.items() if isinstance(kept, Mapping) else ():
-                    if isinstance(key, str) and isinstance(one, list | tuple):
-                        yield from ((local(parameter), f"{key}[{at}]", local(part)) for at, part in enumerate(one))
-                    elif isinstance(key, str):
-                        yield local(parameter), key, local(one)
+                for key, one in _leaves(state.get(parameter)):
+                    yield local(parameter), key, local(one)
+
+
+def _members(owner: object) -> Iterator[tuple[str, Any]]:
+    """Yield the entries or attributes of an object, and those of the plain objects among them."""
+    for name, held in _fields(owner).items():
+        if isinstance(name, str):
+            yield name, held
+            yield from ((f"{name}.{key}", one) for key, one in _fields(held).items() if isinstance(key, str))
+
+
+def _fields(owner: object) -> Mapping[Any, Any]:
+    """A module that an optimizer holds is the model, or one that must not move."""
+    if isinstance(owner, Mapping):
+        return owner
+    return {} if isinstance(owner, Tensor | nn.Module | Optimizer) else getattr(owner, "__dict__", {})
+
+
+def _leaves(state: object) -> Iterator[tuple[str, Any]]:
+    """Yield the values in the state of one parameter, each with its key."""
+    for key, one in _members(state):
+        if isinstance(one, list | tuple):
+            yield from ((f"{key}[{at}]", part) for at, part in enumerate(one))
+        else:
+            yield key, one
 
 
 def _is_capturable(optimizer: Optimizer) -> bool:
@@ -190,24 +193,9 @@ def _parameters_of(groups: Iterable[Mapping[str, Any]]) -> list[nn.Parameter]:
     return [one for group in groups for one in group["params"]]
 
 
-def _nested(optimizer: Any, containers: tuple[type[Any], ...] = (list,)) -> Iterator[tuple[Any, bool]]:
-    """Yield an optimizer and those nested in it, each with whether it wraps others."""
-    waiting, seen = [optimizer], set[int]()
-    while waiting:
-        if id(one := waiting.pop(0)) in seen:
-            continue
-        seen.add(id(one))
-        held = getattr(one, "__dict__", {}).values()
-        groups = [value if isinstance(value, containers) else [value] for value in held]
-        parts = [part for group in groups for part in (group.values() if isinstance(group, dict) else group)]
-        inner = [part for part in parts if isinstance(part, Optimizer)]
-        yield one, bool(inner)
-        waiting += inner
-
-
 def _tables(optimizer: Any) -> list[dict[Any, Any]]:
     """Return the distinct state dicts of an optimizer and those nested in it, and their other tensors in that form."""
-    nested = [one for one, _ in _nested(optimizer)]
+    nested = nested_optimizers([optimizer])
     states = {id(state): state for one in nested if isinstance(state := getattr(one, "state", None), dict)}
     return [*states.values(), *map(_loose_table, nested)]
 
@@ -219,7 +207,7 @@ def _loose_table(optimizer: Any) -> dict[Tensor, dict[str, Tensor]]:
     live = {local(one).data_ptr() for one in _parameters_of(groups)}
     for owner, own_groups in owners:
         parameters = _parameters_of(own_groups)
-        for name, held in owner.items():
+        for name, held in _members(owner):
             for parameter, one in _pair(parameters, held) if name != "params" else ():
                 if _is_alike(local(parameter), local(one)) and local(one).data_ptr() not in live:
                     table[parameter][f"{LOOSE}{name}"] = one
@@ -233,7 +221,7 @@ def _pair(parameters: list[nn.Parameter], held: object) -> Iterable[tuple[Tensor
         return [(one, by_id[id(one)]) for one in parameters if id(one) in by_id] if by_id else ()
     parts = held if isinstance(held, list | tuple) else ()
     values = [one for part in parts for one in (part if isinstance(part, list | tuple) else [part])]
-    if not values or not all(map(torch.is_tensor, values)):
+    if not values or not all(one is None or torch.is_tensor(one) for one in values):
         return ()
     owners = parameters if len(values) == len(parameters) else [one for one in parameters if one.requires_grad]
     return zip(owners, values, strict=True) if len(owners) == len(values) else ()
@@ -251,11 +239,12 @@ def _is_alike(parameter: Tensor, value: Any) -> bool:
 
 
 def _classify(pairs: list[tuple[Tensor, Any]]) -> bool | None:
-    """Return whether all values are copies of their parameters, or None if they are constant or still missing."""
+    """Return whether the values of their parameters' size are copies, or None if they are constant or still missing."""
     pairs = [(one, value) for one, value in pairs if value is not None and not _is_count(one, value)]
-    if not all(_is_alike(one, value) for one, value in pairs):
+    alike = [(one, value) for one, value in pairs if _is_alike(one, value)]
+    if len(alike) < len(pairs) and sum(one.numel() for one, _ in alike) < PARTIAL_VALUES_MIN:
         return False
-    pairs = [(one, value) for one, value in pairs if one.numel()]
+    pairs = [(one, value) for one, value in alike if one.numel()]
     if not pairs:
         return None
     live, kept = _sample([one for one, _ in pairs]), _sample([value for _, value in pairs])
