@@ -90,7 +90,7 @@ class FrameworkSession:
         self.learner = learner = Learner(script.model, script.optimizer, **options)
         self._engine = engine = learner.engine
         _declare(engine.options, script, script.work_in(script.num_steps) if is_derived else 0)
-        start_averages = prepare_averages(engine, has_run_steps=True)
+        start_averages = prepare_averages(engine)
         engine.start()
         self._budget = BudgetDriver(engine)
         self.is_over = False

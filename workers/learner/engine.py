@@ -46,6 +46,8 @@ class Engine:
         """Called for each step, before it is counted."""
         self.after_sync: list[Callable[[], None]] = []
         """Called after each step and flush, when the view is new."""
+        self.around_batches: list[Callable[[float, float], None]] = []
+        """Called after an epoch's code before its batches, and that after them, with the work at its start and end."""
         self.before_best: list[Callable[[], None]] = []
         """Called before a score is judged, after which the script may save."""
         self.on_final_weights: list[Callable[[], None]] = []
@@ -343,6 +345,7 @@ class Engine:
         self._gate.begin_leaving()
         self.before_step.clear()
         self.after_sync.clear()
+        self.around_batches.clear()
         self.hooks.close()
         self.options.checks.close()
         self.local.decay.close()

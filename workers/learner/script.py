@@ -32,7 +32,7 @@ class ScriptDriver:
         with engine.closing_on_error():
             options.schedule, options.step_awaits_peers = rates.prepare(has_passes=has_passes), not has_passes
             self.schedulers = SchedulerCheck(rates)
-            start_averages = prepare_averages(engine, has_run_steps=has_passes)
+            start_averages = prepare_averages(engine)
             engine.start()
             if options.privacy is None:  # whose guard keeps the generators secret
                 self._reseed()
