@@ -77,7 +77,7 @@ def test_an_average_takes_the_other_workers_decay_without_waiting(emulator):
         for _ in range(25):
             ema.weight.data.lerp_(model.weight.data, 0.01)
             view.tokens, view.work_done = view.tokens + 1, view.work_done + 3
-            horizon.after_step(STEP)
+            horizon.after_step()
     assert counts["sync"] == 0
     assert (model.weight - ema.weight).mean().item() == pytest.approx(0.99**75, rel=1e-3)
 

@@ -8,17 +8,25 @@ from isles.workers.learner.checks.undeclared_average import UndeclaredAverage
 from isles.workers.learner.engine import Engine
 
 
-def prepare_averages(engine: Engine, *, has_run_steps: bool) -> Callable[[], None]:
+def prepare_averages(engine: Engine) -> Callable[[], None]:
     """Look at the average before the join replaces the model's weights. Call the result after the join."""
     options = engine.options
     if not isinstance(options.averages, AverageTensors):
-        check = UndeclaredAverage(options.model, options.optimizers, lambda: engine.view, has_run_steps=has_run_steps)
-        return lambda: options.checks.add(check) if engine.record.has_strict_checks else None
+        check = UndeclaredAverage(options.model, options.optimizers)
+
+        def watch() -> None:
+            if engine.record.has_strict_checks:
+                options.checks.add(check)
+                engine.after_sync.extend(probe.after_sync for probe in check.probes)
+
+        return watch
     horizon = AverageHorizon(options.averages, lambda: engine.view)
 
     def start() -> None:
         horizon.start()
         engine.before_step.append(horizon.after_step)
+        engine.after_sync.append(horizon.probe.after_sync)
+        engine.around_batches.append(horizon.around_batches)
         engine.on_final_weights.append(horizon.finish)
 
     return start

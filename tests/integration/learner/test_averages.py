@@ -10,7 +10,8 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from isles import Learner
 from isles.proto.errors import ConfigError, ScriptError
-from support.loop_scripts import together
+from isles.proto.run.record import Budget
+from support.loop_scripts import loader, together
 
 pytestmark = pytest.mark.long
 
@@ -113,6 +114,36 @@ def test_a_worker_that_returns_after_the_end_saves_no_stale_average(loop_cluster
     run(Script(loop_cluster, "b", sync=loop_cluster.sync))
     again = run(Script(loop_cluster, **options))
     assert torch.allclose(again.weight, again.model.weight, atol=1e-4)
+
+
+def test_an_average_by_epoch_takes_the_decay_of_each_epoch_once(loop_cluster):
+    def run(script, meet):
+        batches = script.learner.share(loader())
+        for _ in script.learner.epochs(6):
+            meet()
+            for _ in batches:
+                script.train()
+            script.average(0.8)
+        return 1 - script.weight.mean().item()
+
+    scripts = [Script(loop_cluster, name, sync=loop_cluster.sync, starts_at_zero=True) for name in "ab"]
+    for script in scripts:
+        script.learner.engine.options.averages.work.fill_(0)  # however late the second one joins
+    assert together(scripts, run) == pytest.approx([0.8**6] * 2, rel=0.02)
+
+
+@pytest.mark.parametrize(("first", "interval", "refused_at"), [(0, 1, 15), (100, 1, 111), (0, 20, 55)])
+def test_an_undeclared_average_is_refused_after_its_first_updates_without_peers(
+    loop_cluster, first, interval, refused_at
+):
+    script = Script(loop_cluster, kind="undeclared", sync=loop_cluster.sync, budget=Budget(tokens=1000))
+    with pytest.raises(ScriptError, match="ema="), script.learner as learner:  # noqa: PT012
+        for step in range(200):
+            script.train(1.0)
+            learner.step(1)
+            if step >= first and step % interval == 0:
+                script.average()
+    assert step == refused_at
 
 
 @pytest.mark.parametrize("use", ["average", "snapshot", "teacher", "twin"])

@@ -33,6 +33,8 @@ class AverageTensors(Mapping[str, Tensor]):
         found = {key: get for key, get in _getters(ema).items() if id(get()) not in names}  # it may hold the model
         self._sources: list[tuple[str, Tensor]] = []
         self._getters: dict[str, Callable[[], Tensor]] = {WORK: lambda: self.work, LOG_DECAY: lambda: self.log_decay}
+        is_wrapper = isinstance(ema, nn.Module) and own.keys().isdisjoint(found)
+        self._counters = [get for key, get in found.items() if is_wrapper and "." not in key and _is_count(get())]
         paired = _pair(model, ema, {key: get() for key, get in found.items()})
         for key, get in found.items():
             source = paired.get(key)
@@ -47,6 +49,11 @@ class AverageTensors(Mapping[str, Tensor]):
         """Each averaged tensor with the model's."""
         return [(self[name], source) for name, source in self._sources]
 
+    @property
+    def counters(self) -> list[Tensor]:
+        """A wrapper's counts of its updates, such as `n_averaged`."""
+        return [get() for get in self._counters]
+
     def pair(self, index: int) -> tuple[Tensor, Tensor]:
         """Return one of the `pairs`."""
         name, source = self._sources[index]
@@ -60,6 +67,10 @@ class AverageTensors(Mapping[str, Tensor]):
 
     def __len__(self) -> int:
         return len(self._getters)
+
+
+def _is_count(tensor: Tensor) -> bool:
+    return tensor.dtype == torch.int64 and not tensor.dim()
 
 
 def _getters(ema: Any) -> dict[str, Callable[[], Tensor]]:

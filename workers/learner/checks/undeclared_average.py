@@ -1,7 +1,7 @@
 """Refuse an average of the weights that `Learner` was not given. It would see only one worker's steps."""
 
 import gc
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import torch
@@ -9,83 +9,62 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ScriptError
-from isles.workers.learner.averages.horizon import is_copy
+from isles.workers.learner.averages.updates import READ_STEPS, UpdateProbe, is_copy
 from isles.workers.learner.checks.check import Check
 from isles.workers.learner.optimizers.copies import nested_optimizers
 from isles.workers.learner.sync.events import StepReport
+from isles.workers.learner.telemetry import HostCopy
 from isles.workers.learner.tensors.dtensors import local
 from isles.workers.learner.tensors.inspection import has_memory
 from isles.workers.learner.tensors.samples import sample
-from isles.workers.learner.view import View
 
-WINDOW_STEPS: Final = 12
-"""Steps in which to see an undeclared copy move. Some averages are updated in every tenth."""
-LATE_START: Final = 0.25
-"""The progress from which a start leaves an undeclared average too little time to forget the initial weights."""
-WINDOWS_MIN: Final = 2
-"""Windows in a row in which it must move like an average."""
+WEIGHT_MAX: Final = 0.6
+FIT_MIN: Final = 0.98
+"""An update moves a copy by at most that share of the way to the model, and this straight. A snapshot goes further."""
+UPDATES_MIN: Final = 3
+"""Updates that show an average, however many steps lie between them."""
 
 
 class UndeclaredAverage(Check):
     """Follows the copies of one parameter that exist before the join. A frozen teacher, a snapshot and a twin pass.
 
-    Args:
-        model: The script's model.
-        optimizers: Their own copies are no averages.
-        view: Returns what the worker knows.
-        has_run_steps: Whether the loop promises all of the run's steps, so that any peer spoils an average.
+    The verdict depends only on the script, so it is the same for any number of workers, and for each of them.
     """
 
-    def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], view: Callable[[], View], *, has_run_steps: bool
-    ) -> None:
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         super().__init__()
-        self._optimizers, self._view, self._has_run_steps = optimizers, view, has_run_steps
-        self._is_late = False
+        self._optimizers = optimizers
         trained = (one for one in model.parameters() if one.requires_grad and _has_values(one))
-        matrices = (one for one in trained if one.dim() > 1 and sample(one).any())
-        self._parameter = next(matrices, None)
-        self._copies = [] if self._parameter is None else _find_copies(self._parameter)
-        self._before: list[Tensor] = []
-        self._seen: list[Tensor] = []
-        """The parameter's samples in the present window."""
-        self._num_steps = self._num_windows = 0
-        self._window_at = 1
+        parameter = next((one for one in trained if one.dim() > 1 and sample(one).any()), None)
+        self._pairs = [] if parameter is None else [(one, parameter) for one in _find_copies(parameter, model)]
+        self.probes: list[UpdateProbe] = []
+        self._num_updates: Tensor | int = 0
+        self._reading: HostCopy | None = None
+        self._num_steps = 0
         self._trained: set[int] = set()
         """The IDs of the copies that have had gradients, as a second network with the same initial weights does."""
 
     def start(self) -> None:
-        self._is_late = self._view().merged_progress >= LATE_START
-        for copy in (one for one in self._copies if one.requires_grad):
+        self.probes = [UpdateProbe(lambda pair=pair: pair) for pair in self._pairs]  # type: ignore[misc]
+        for copy in (one for one, _ in self._pairs if one.requires_grad):
             hook = copy.register_post_accumulate_grad_hook(lambda one: self._trained.add(id(one)))  # type: ignore[no-untyped-call]
             self._hooks.callback(hook.remove)
 
-    @torch.no_grad()
     def after_step(self, step: StepReport) -> None:
-        self._num_steps += 1
-        if not self._copies or self._parameter is None or self._num_steps < self._window_at:
+        if not self.probes:
             return
-        if not self._seen:
-            self._before = [sample(one) for one in self._copies]
-        self._seen.append(sample(self._parameter))
-        if len(self._seen) < WINDOW_STEPS:
+        moves = (probe.read() for probe in self.probes)
+        are_updates = torch.stack([(weight > 0) & (weight < WEIGHT_MAX) & (fit > FIT_MIN) for weight, fit in moves])
+        self._num_updates, self._num_steps = self._num_updates + are_updates.long(), self._num_steps + 1
+        if self._num_steps % READ_STEPS:
             return
-        is_average = any(map(self._has_averaged, self._copies, self._before, strict=True))
-        self._seen, self._num_windows = [], self._num_windows + 1 if is_average else 0
-        self._window_at = self._num_steps * (1 if 0 < self._num_windows < WINDOWS_MIN else 2)
-        if self._num_windows >= WINDOWS_MIN and (self._is_late or (self._has_run_steps and self._view().num_peers)):
-            raise ScriptError(
-                "The script keeps a moving average of the weights. It would see only this worker's steps, and a "
-                "restart sets it back to the initial weights. Pass it to Learner as ema=."
-            )
-
-    def _has_averaged(self, copy: Tensor, before: Tensor) -> bool:
-        now = sample(copy)
-        is_snapshot = any(torch.equal(now, seen.to(now)) for seen in self._seen)
-        if is_snapshot or id(copy) in self._trained or self._is_optimizers(copy):
-            return False
-        before, now, source = before.float(), now.float(), self._seen[-1].to(now.device).float()
-        return bool(torch.cosine_similarity(now - before, source - before, dim=0, eps=1e-30) > 0.5)
+        earlier, self._reading = self._reading, HostCopy({"counts": self._num_updates})
+        for (copy, _), count in zip(self._pairs, earlier.tensors()["counts"] if earlier else (), strict=False):
+            if count >= UPDATES_MIN and id(copy) not in self._trained and not self._is_optimizers(copy):
+                raise ScriptError(
+                    "The script keeps a moving average of the weights. It would see only this worker's steps, and a "
+                    "restart sets it back to the initial weights. Pass it to Learner, or to the callback, as ema=."
+                )
 
     def _is_optimizers(self, copy: Tensor) -> bool:
         for optimizer, _ in nested_optimizers(self._optimizers):
@@ -102,13 +81,13 @@ def _has_values(tensor: Tensor) -> bool:
     return is_dense and tensor.is_floating_point()
 
 
-def _find_copies(parameter: Tensor) -> list[Tensor]:
-    """Return other tensors with the parameter's values. Nothing refers to them, so the heap is searched."""
-    own = sample(parameter)
+def _find_copies(parameter: Tensor, model: nn.Module) -> list[Tensor]:
+    """Return tensors outside the model with the parameter's values. Nothing names them, so the heap is searched."""
+    own, held = sample(parameter), {id(one) for one in (*model.parameters(), *model.buffers())}
     return [
         one
         for one in gc.get_objects()
         if type(one) in (Tensor, nn.Parameter, type(parameter)) and _has_values(one)
-        if one.shape == parameter.shape and one.grad_fn is None
+        if one.shape == parameter.shape and one.grad_fn is None and id(one) not in held
         if local(one).data_ptr() != local(parameter).data_ptr() and is_copy(sample(one), own)
     ]

@@ -69,6 +69,7 @@ class EpochLoop(RunLoop):
                     self._leave_epoch_early()
                     return
                 if not self.is_over:
+                    self._end_shared_code()
                     self.end_epoch()
                 has_ended = self.is_over and self._epoch == last
             if self.holds_final and not has_ended:
@@ -79,6 +80,11 @@ class EpochLoop(RunLoop):
                     yield last
         finally:
             self.end_loop()
+
+    def _end_shared_code(self) -> None:
+        start = self._sweep * self.length.work - work_undone(self.engine)
+        for call in self.engine.around_batches:
+            call(start, start + self.length.work)
 
     def _leave_epoch_early(self) -> None:
         """Take a `break` out of the last epoch's batches for the end of this worker, and refuse any other."""
@@ -147,6 +153,8 @@ class EpochLoop(RunLoop):
         if self._is_pass_open:  # the script has left an earlier iteration
             self._end_open_pass()
             self._has_batches = self._await_batch(may_go_on=False)
+        else:
+            self._end_shared_code()
         while self._has_batches:
             for batch in self._rows.batches():
                 self._begin()
