@@ -27,7 +27,7 @@ DATA_NOTICES_MAX: Final = 20
 DATA_WARNINGS_KEPT: Final = 4096
 """Texts that are remembered to recognise a repetition."""
 NOTICE_CHARACTERS_MAX: Final = 1000
-STORED_RUN_EVENTS: Final = frozenset({"run.migrated", "data.older_rules"})
+STORED_RUN_EVENTS: Final = frozenset({"run.migrated", "data.older_rules", "file.kept"})
 """They concern the whole run, so each is shown once, in full, and stays in the terminal."""
 
 

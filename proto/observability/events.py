@@ -95,6 +95,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "sites.unweighted": ("text",),
     "script.differs": ("learner", "text"),
     "data.differs": ("text",),
+    "file.kept": ("text",),
     "labels.unchecked": ("text",),
     "sites.settings_unused": ("site", "text"),
     "site.share_off": ("site", "text"),

@@ -104,7 +104,7 @@ class Observer:
         """Return the absolute path of a file that the script uses in a project, or else an empty string."""
         path = "" if isinstance(given, int) else os.path.abspath(os.fsdecode(given))
         is_own = (path.startswith(self._projects) or path in self._named) and not _is_installed(path)
-        return path if is_own and not _is_called_by_isles(sys._getframe(3)) else ""  # noqa: SLF001
+        return path if is_own and not is_called_by_isles(sys._getframe(3)) else ""  # noqa: SLF001
 
     def _add_code(self, path: str) -> None:
         if not path.endswith(".py"):
@@ -174,7 +174,7 @@ def _is_installed(path: str) -> bool:
     return path.startswith((STANDARD_LIBRARY, *ISLES_FOLDERS)) or any(one in path for one in PACKAGE_FOLDERS)
 
 
-def _is_called_by_isles(frame: FrameType | None) -> bool:
+def is_called_by_isles(frame: FrameType | None) -> bool:
     """Return whether the nearest caller outside the standard library is isles, as for keys and checkpoints."""
     while frame is not None:
         if (package := str(frame.f_globals.get("__name__")).partition(".")[0]) not in sys.stdlib_module_names:

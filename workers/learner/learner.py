@@ -51,6 +51,7 @@ from isles.workers.learner.environment import (
 from isles.workers.learner.identity import new_incarnation
 from isles.workers.learner.loop.epoch_loop import EpochLoop
 from isles.workers.learner.loop.script_loader import ScriptLoader
+from isles.workers.learner.loop.script_saves import guard_saves
 from isles.workers.learner.loop.shared_loader import SharedLoader
 from isles.workers.learner.loop.step_loop import StepLoop
 from isles.workers.learner.optimizers.inner import as_optimizers
@@ -410,6 +411,7 @@ class Learner:
                 another rank of the model starts no `Learner`, or the optimizer has a scheduler that was not passed.
         """
         self._script.start(has_passes=False)
+        guard_saves(self.engine)
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
         """Submit all work, write a checkpoint, wait for the merge, and leave the run. No step may follow.
