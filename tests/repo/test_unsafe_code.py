@@ -42,11 +42,8 @@ FORK_SERVER = {
 """It calls `prctl` and `setns`, and runs a test's own prelude and command. It has no address."""
 LANDLOCK = {("ops/processes/landlock.py", "ctypes")}
 """Python has no binding for it. The module calls only `syscall` and `prctl`, with fixed numbers, to give up rights."""
-SAVE_TURNS = {
-    ("workers/learner/loop/save_turns.py", "torch.save"),
-    ("tests/unit/workers/learner/loop/test_last_pass.py", "torch.save"),
-}
-"""The only other exceptions: a script's own call waits for its turn. Nothing is loaded."""
+SAVE_TURNS = {("tests/integration/learner/test_script_saves.py", "torch.save")}
+"""The only other exception: a script's own call waits for its turn. Nothing is loaded."""
 
 NAMES_BY_VALUE = {
     "benchmarks/hospitals/with_isles.py": "its table of modules to preload",

@@ -22,8 +22,8 @@ from isles.workers.learner.loop.abandonment import is_unwinding
 from isles.workers.learner.loop.last_pass import unchanged, undone_steps
 from isles.workers.learner.loop.length import Length
 from isles.workers.learner.loop.passes import Passes
-from isles.workers.learner.loop.save_turns import SaveTurns
 from isles.workers.learner.loop.script_loader import ScriptLoader
+from isles.workers.learner.loop.script_saves import guard_saves
 from isles.workers.learner.loop.step_numbers import StepNumbers
 from isles.workers.learner.rates.called_schedulers import Place
 from isles.workers.learner.script import ScriptDriver
@@ -74,7 +74,7 @@ class RunLoop(ABC):
             self.length = length.in_run(engine.record)
             is_hand_set = self.rates.is_hand_set
             self._watch = RateWatch(options.optimizers[0], script.schedulers.has_plateau) if is_hand_set else None
-            self._turns = SaveTurns(options.model, engine.parts.store) if engine.is_leader else None
+            self._saves = guard_saves(engine)
         engine.resources.callback(self._close)
 
     def count_in(self, stride: int, scale: float = 1.0) -> None:
@@ -185,8 +185,8 @@ class RunLoop(ABC):
             scheduler.end_batches()
         if self._watch is not None:
             self._watch.end_epoch()
-        if self._turns is not None:
-            self._turns.begin()
+        if self._saves is not None:
+            self._saves.begin(self.engine.options.model)
 
     def end_epoch(self) -> None:
         """End the code of an epoch, after which others follow."""
@@ -196,8 +196,8 @@ class RunLoop(ABC):
 
     def end_turn(self) -> None:
         """Let the other workers save. After the run's end, the turn lasts until the learner closes."""
-        if self._turns is not None and not self.is_over:
-            self._turns.end()
+        if self._saves is not None and not self.is_over:
+            self._saves.end()
 
     def _compare_rates(self, own: float | None, peer: float) -> None:
         if not self.rates.adopt(own, peer) and self._watch is not None and own is not None:
@@ -250,8 +250,8 @@ class RunLoop(ABC):
         self.holds_final = self._budget.leave("Other workers, or another start of this script, can finish the run.")
         if self.engine.view.num_steps and not self.passes.has_ever_stepped and self.passes.is_overdue:
             raise _no_step_error()
-        if self._turns is not None:
-            self._turns.begin()
+        if self._saves is not None:
+            self._saves.begin(self.engine.options.model)
 
     def end_loop(self) -> None:
         """Give the schedulers and the optimizers back to the script."""
@@ -263,8 +263,6 @@ class RunLoop(ABC):
     def _close(self) -> None:
         self.is_over = True
         self.end_loop()
-        if self._turns is not None:
-            self._turns.end()
         atexit.unregister(self.engine.close)
 
 

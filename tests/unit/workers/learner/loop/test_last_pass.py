@@ -1,16 +1,12 @@
-"""The last pass changes no weights, and workers take turns to save."""
-
-# ruff: noqa: TID251 - scripts call torch.save
+"""The last pass changes no weights."""
 
 import copy
 
 import pytest
 import torch
-from filelock import FileLock, Timeout
 from torch import nn
 
 from isles.workers.learner.loop.last_pass import unchanged
-from isles.workers.learner.loop.save_turns import SaveTurns
 
 
 class Counting(nn.Sequential):
@@ -68,21 +64,3 @@ def test_the_last_pass_changes_nothing_if_it_is_compiled_without_graph_breaks():
         torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
     train()
     assert not torch.equal(model[0].weight, before["0.weight"])
-
-
-@pytest.mark.parametrize("save", [lambda _: torch.save(1, "one.pt"), nn.Module.state_dict], ids=["save", "state_dict"])
-def test_a_turn_lasts_from_the_first_save_to_its_end(tmp_path, monkeypatch, save):
-    monkeypatch.chdir(tmp_path)
-    model, original = nn.Sequential(Counting()), torch.save
-    turns, of_another = SaveTurns(model, "store"), FileLock(tmp_path / ".isles-store.lock", timeout=0)
-    turns.begin()
-    with of_another:
-        model(torch.randn(2, 2))
-    save(model)
-    with pytest.raises(Timeout):
-        of_another.acquire()
-    turns.end()
-    assert not list(tmp_path.glob("*.lock"))
-    with of_another:
-        save(model)
-    assert torch.save is original
