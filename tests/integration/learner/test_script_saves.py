@@ -130,6 +130,18 @@ def test_the_last_file_of_each_process_is_kept_and_announced_once(save_as, notic
     assert all(word in notice for word in ("best_loss", "learner.is_best", FOLDER_NAME))
 
 
+@pytest.mark.long
+def test_the_weights_of_save_pretrained_are_kept(save_as):
+    transformers = pytest.importorskip("transformers")
+
+    def save(_, name):
+        config = transformers.BertConfig(vocab_size=4, hidden_size=4, num_hidden_layers=0, num_attention_heads=1)
+        transformers.BertModel(config).save_pretrained(Path(name).parent)
+
+    first, second = (save_as(writer, None, "best/model.safetensors", save) for writer in "ab")
+    assert kept() == {first} != {second}
+
+
 def test_nothing_is_kept_of_an_equal_file_another_run_or_a_text(save_as, notices):
     save_as("a", 1, store="earlier")
     for writer in "bc":
