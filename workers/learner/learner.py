@@ -53,6 +53,7 @@ from isles.workers.learner.local_runs import find_local_run, is_configured
 from isles.workers.learner.loop.alone_loop import AloneLoop
 from isles.workers.learner.loop.epoch_loop import EpochLoop
 from isles.workers.learner.loop.script_loader import ScriptLoader
+from isles.workers.learner.loop.script_saves import guard_saves
 from isles.workers.learner.loop.shared_loader import SharedLoader
 from isles.workers.learner.loop.step_loop import StepLoop
 from isles.workers.learner.optimizers.inner import as_optimizers
@@ -417,6 +418,7 @@ class Learner:
                 another rank of the model starts no `Learner`, or the optimizer has a scheduler that was not passed.
         """
         self._script.start(has_passes=False)
+        guard_saves(self.engine)
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
         """Submit all work, write a checkpoint, wait for the merge, and leave the run. No step may follow.

@@ -37,7 +37,7 @@ class ScriptDriver:
                 self._start_rates()
                 return
             self.schedulers = SchedulerCheck(rates)
-            start_averages = prepare_averages(engine, has_run_steps=has_passes)
+            start_averages = prepare_averages(engine)
             engine.start()
             if options.privacy is None:  # whose guard keeps the generators secret
                 self._reseed()
