@@ -15,7 +15,7 @@ def prepare_averages(engine: Engine) -> Callable[[], None]:
         check = UndeclaredAverage(options.model, options.optimizers)
 
         def watch() -> None:
-            if engine.record.has_strict_checks:
+            if engine.record.has_stricter_checks:
                 options.checks.add(check)
                 engine.after_sync.extend(probe.after_sync for probe in check.probes)
 
