@@ -1,6 +1,7 @@
 """Two sites train a classifier with Opacus, and each stops at its own epsilon.
 
 isles broker --min-sites 2 & isles outer &
+export ISLES_WORKER__BROKER=127.0.0.1:7700
 python examples/differential_privacy.py north 1.0 & python examples/differential_privacy.py south 2.0
 
 What a site has spent stays spent, so in a second run it trains only with a higher epsilon.

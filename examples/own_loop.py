@@ -1,6 +1,7 @@
 """A plain PyTorch training loop that joins a run through `Learner`.
 
 isles broker & isles outer &
+export ISLES_WORKER__BROKER=127.0.0.1:7700
 python examples/own_loop.py us-0 & python examples/own_loop.py eu-0
 """
 

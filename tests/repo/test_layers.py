@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
+PRIVATE_NAMES = Path("workers/learner/private_names.py")
+MUTATIONS = Path("ops/simulation/mutations.py")
+"""It breaks the state machines on purpose, to test the simulator."""
 PURE_MODULES = (
     "brokers.core.data_leases",
     "brokers.core.membership",
@@ -98,6 +104,38 @@ def test_every_pure_module_is_under_the_contract(project: dict[str, Any], declar
     contracted = pure_contract(project)["source_modules"]
     missing = sorted({f"isles.{name}" for name in PURE_MODULES} - set(contracted) - declared_pure)
     assert missing == [], 'say "Pure" in their docstrings'
+
+
+def private_names(path):
+    """Return the private names that a module defines, and those that it takes from other objects or modules."""
+    defined, used = set(), set()
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            defined.add(node.name)
+        elif isinstance(node, ast.Attribute):
+            (defined if ast.unparse(node.value) in ("self", "cls") else used).add(node.attr)
+        elif isinstance(node, ast.ImportFrom) and node.module.startswith("isles"):
+            used.update(one.name for one in node.names)
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            defined.add(node.id)
+    return [{name for name in names if re.match("_[^_]", name)} for names in (defined, used)]
+
+
+@pytest.mark.long
+def test_no_package_uses_a_private_name_of_another(root, package_files):
+    names = {path.relative_to(root): private_names(path) for path in package_files}
+    owners = defaultdict(set)
+    for path, (defined, _) in names.items():
+        for name in defined:
+            owners[name].add(path.parent)
+    of_libraries = {"_replace", *vars(torch.nn.Module()), *re.findall(r"\b_\w+", (root / PRIVATE_NAMES).read_text())}
+    found = {
+        f"{path}: {name}"
+        for path, (_, used) in names.items()
+        for name in used - of_libraries
+        if owners[name] and path.parent not in owners[name] and path != MUTATIONS
+    }
+    assert found == set()
 
 
 LIST_IMPORTS = """

@@ -125,8 +125,9 @@ class Learner:
             or `num_training_steps`. A list has one number for each scheduler. `steps` and `epochs` need none: there,
             the unit follows from where the script calls `scheduler.step()`. `"own"` leaves the rate to the script,
             unchecked, as for a schedule that is sized for this worker's own steps.
-        ema: The script's moving average of the weights: a module, or a list or dict of tensors. The script keeps
-            updating it. The worker adds the decay for the other workers' steps, and keeps it in its checkpoint.
+        ema: The script's exponential or equal average of the weights: a module, or a list or dict of tensors. The
+            script keeps updating it. The worker adds any decay for the other workers' steps, and keeps it in its
+            checkpoint.
         local_tensors: Names or shell-style patterns of modules, parameters and buffers that never leave this worker,
             such as `["head", "*.norm"]`. They train with `optimizer`, may differ in shape between workers, and are
             saved only in `checkpoint_dir`. Pass None for that if the script saves them itself, with `state_dict`. All
@@ -308,7 +309,7 @@ class Learner:
         """Join the run, and return this worker's share of `range(start, stop)`. The range sets the run's budget.
 
         Each number goes to one worker, in consecutive blocks near the run's progress, so a rate or a save that follows
-        it works as on one machine. A fault may repeat or skip some. The worker synchronises after each pass in which
+        it works as on one machine. A fault may repeat some. The worker synchronises after each pass in which
         the optimizer has stepped.
 
         The last number goes to every worker. The model then holds the run's final weights, which that pass does not
