@@ -27,7 +27,7 @@ DATA_NOTICES_MAX: Final = 20
 DATA_WARNINGS_KEPT: Final = 4096
 """Texts that are remembered to recognise a repetition."""
 NOTICE_CHARACTERS_MAX: Final = 1000
-STORED_RUN_EVENTS: Final = frozenset({"run.migrated", "data.older_rules", "file.kept"})
+WHOLE_RUN_EVENTS: Final = frozenset({"run.migrated", "data.older_rules", "file.kept", "loop.left"})
 """They concern the whole run, so each is shown once, in full, and stays in the terminal."""
 
 
@@ -85,7 +85,7 @@ class ChildLogs:
                     self.choices.setdefault(f"{child} {line.get('peak_bytes')}", f"{child}: {line.get('text')}")
                 elif line["event"] == "data.warning":
                     warnings += self._note_data_warning(child, line)
-                elif line["event"] in STORED_RUN_EVENTS:
+                elif line["event"] in WHOLE_RUN_EVENTS:
                     self._note_stored_run(line)
                 elif (warned := _warned(child, line)) is not None:
                     warnings.append(warned)

@@ -96,6 +96,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "sites.unweighted": ("text",),
     "script.differs": ("learner", "text"),
     "data.differs": ("text",),
+    "loop.left": ("text",),
     "file.kept": ("text",),
     "labels.unchecked": ("text",),
     "sites.settings_unused": ("site", "text"),

@@ -128,7 +128,13 @@ def test_no_package_uses_a_private_name_of_another(root, package_files):
     for path, (defined, _) in names.items():
         for name in defined:
             owners[name].add(path.parent)
-    of_libraries = {"_replace", *vars(torch.nn.Module()), *re.findall(r"\b_\w+", (root / PRIVATE_NAMES).read_text())}
+    of_libraries = {
+        "_exit",
+        "_fields",
+        "_replace",
+        *vars(torch.nn.Module()),
+        *re.findall(r"\b_\w+", (root / PRIVATE_NAMES).read_text()),
+    }
     found = {
         f"{path}: {name}"
         for path, (_, used) in names.items()

@@ -7,12 +7,15 @@ from itertools import count
 
 import pytest
 import torch
+from torch.optim import lr_scheduler
 from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader
 
 from isles import Budget, Learner
 from isles.proto.errors import ScriptError, UsageError
 from isles.proto.messages import Finish, LowerBudget, RaiseBudget
+from isles.proto.observability.logs import ListLogger
+from isles.workers.learner.rates.called_schedulers import CalledScheduler, Place
 from support.loop_scripts import Script, are_equal, loader, together
 from support.wait import WAIT_SECONDS, until
 
@@ -74,6 +77,26 @@ def test_after_a_break_another_worker_goes_on_with_the_next_number(loop_cluster)
     assert len(steps) == 100
     assert first + [step for step in steps if script.train() is not None] == list(range(100))
     assert script.learner.step_number == 100
+
+
+@pytest.mark.filterwarnings("ignore:.*not the final one")
+def test_a_break_names_the_call_that_ends_the_run(loop_cluster):
+    script = Script(loop_cluster, log=(log := ListLogger()))
+    for _ in script.learner.steps(100):
+        script.train()
+        break
+    assert ["learner.finish()" in fields["text"] for _, event, fields in log.records if event == "loop.left"] == [True]
+
+
+def test_two_schedulers_keep_their_product_when_the_numbers_go_back():
+    script = Script(scheduler=lambda one: [lr_scheduler.ExponentialLR(one, 0.98), lr_scheduler.MultiStepLR(one, [15])])
+    targets = {}
+    schedulers = [CalledScheduler(one, targets) for one in script.scheduler]
+    for step, unit in ((0, "first"), (20, "first"), (10, "raised"), (16, "raised")):
+        for one in schedulers:
+            one.move_to(Place(step, 0, unit=unit))
+            one.end_step()
+        assert script.rate == pytest.approx(0.01 * 0.98**step * (0.1 if step >= 15 else 1))
 
 
 def test_an_exception_submits_nothing_and_ends_no_run(loop_cluster, monkeypatch):

@@ -31,10 +31,6 @@ from isles.workers.learner.script import ScriptDriver
 
 UNSTEPPED_PASSES_MAX: Final = 10_000
 """Passes in a row without an optimizer step, after which the loop is taken to step another optimizer."""
-LEFT_EARLY: Final = (
-    "`break` ends only this worker. The others, or another start of this script, go on with the run. For early "
-    "stopping, call learner.finish() first, which ends the run as `isles finish` does."
-)
 
 
 class Stepper(Protocol):
@@ -248,11 +244,17 @@ class RunLoop(ABC):
         with self.engine.closing_on_error():
             self._end_open_pass()
             self.report_work()
+            if not (self.engine.view.budget_reached or self.engine.stop_requested or self.engine.has_called_finish):
+                text = (
+                    f"The script has left its loop, which ends only worker {self.engine.view.name}. The others go on "
+                    "with the run. For early stopping, call learner.finish() before `break`."
+                )
+                self.engine.local.warn("loop.left", text)
             self._leave()
 
     def _leave(self) -> None:
         self.is_over = True
-        self.holds_final = self._budget.leave(LEFT_EARLY)
+        self.holds_final = self._budget.leave("Other workers, or another start of this script, can finish the run.")
         if self.engine.view.num_steps and not self.passes.has_ever_stepped and self.passes.is_overdue:
             raise _no_step_error()
         if self._saves is not None:
