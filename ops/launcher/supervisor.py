@@ -322,7 +322,8 @@ class Supervisor:
             if code is not None:
                 process = self._running.pop(name)
                 process.close()
-                error = self._errors[name].error() if has_own_error(code) else ProcessError()
+                was_given_up = bool(self._policy.children[name].failure)  # it may have been killed after its error
+                error = self._errors[name].error() if has_own_error(code) or was_given_up else ProcessError()
                 if isinstance(process, RemoteWorker) and process.is_lost:
                     error = ProcessError(LOST)
                 events.append(ChildExited(name, code, error.text, error.kind))

@@ -10,7 +10,7 @@ estimate the progress with unmerged work. Any change of the budget must agree wi
 
 - `_work_done` in `brokers/routing/budget.py` places a cut, and sizes a cooldown.
 - `RunProgress` in `workers/learner/comm/run_progress.py` gives `Learner.progress` and `Learner.budget_reached`.
-- `RunSchedule` in `workers/learner/rates/driver.py` gives the step of a script's scheduler.
+- `RateDriver` in `workers/learner/rates/driver.py` gives the step of a script's scheduler.
 
 Replies can arrive out of order, so compare budgets with `budget_order`, never by size.
 """

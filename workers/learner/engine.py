@@ -58,6 +58,9 @@ class Engine:
         self.resources = ExitStack()
         """Closed with the engine."""
         self.has_called_finish = False
+        self.has_best_model = False
+        """Whether `is_best` has been true since the last step."""
+        self._early_scores: list[tuple[str, float, bool]] = []
         self.local = LocalSession(options)
         self.session: LearnerSession = self.local
         """Replaced by a `RankSession` around `local` if the model turns out to have other ranks."""
@@ -137,6 +140,8 @@ class Engine:
                 )
                 (self.options.log or default_log(self.options.hello.id, "info")).info("script.not_alone", text=text)
             self.session.start()
+            for metric, score, is_greater in self._early_scores:
+                self.session.is_best(metric, score, greater_is_better=is_greater)
             if not self.options.is_alone:
                 self._start_hooks()
                 self._gate.open(self.session.label, self._leave_and_close, has_ranks=has_ranks)
@@ -187,6 +192,7 @@ class Engine:
                 self.poll()
                 self.exit_if_signalled()
                 return
+        self.has_best_model = False
         with self._gate:
             for call in self.before_step:
                 call()
@@ -231,9 +237,14 @@ class Engine:
         self.session.report_validation(reading)
 
     def is_best(self, score: SupportsFloat, *, greater_is_better: bool, metric: str) -> bool:
+        if not self.session.is_started:  # a restarted worker must not save its untrained model over the best one
+            self._early_scores.append((metric, float(score), greater_is_better))
+            return False
         for call in self.before_best:
             call()
-        return self.session.is_best(metric, float(score), greater_is_better=greater_is_better)
+        is_best = self.session.is_best(metric, float(score), greater_is_better=greater_is_better)
+        self.has_best_model |= is_best
+        return is_best
 
     def finish(self) -> None:
         self.session.finish()

@@ -552,8 +552,11 @@ class Learner:
     def is_best(self, score: SupportsFloat, *, greater_is_better: bool = False, metric: str = "score") -> bool:
         """Return whether a score is the run's best so far, over all workers and restarts. Save the model if it is.
 
-        It replaces a variable such as `best_loss`, which would cover only one process. NaN is never the best. With
-        several ranks, call it on all of them; the leader's score counts.
+        It replaces a variable such as `best_loss`, which would cover only one process. NaN is never the best. Call
+        it on the first rank or on all; the first one's score counts. Before the loop, it only notes a score, such as
+        that of a checkpoint, and returns False.
+
+        Do not count patience by it: another worker may just have reported the same progress.
 
         Example:
             With any metric:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -41,10 +42,15 @@ def _local_runs(checkpoint_dir: Path | None) -> Iterator[Path]:
 
 
 def _is_of_this_script(folder: Path) -> bool:
-    script = Path(sys.argv[0]).stem
+    """Return False only for a run of the built-in trainer, or of a command that names other Python files."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        if not json.loads((folder / "state.json").read_bytes())["has_script"]:
+            return False
     with suppress(OSError, ValueError):
-        return script in (folder / "logs/script-command").read_text(encoding="utf-8")
-    return script == folder.name  # the default of `isles up`
+        words = shlex.split((folder / "logs/script-command").read_text(encoding="utf-8"))
+        scripts = {Path(word).name for word in words if word.endswith(".py")}
+        return not scripts or Path(sys.argv[0]).name in scripts
+    return True
 
 
 def _is_finished(folder: Path) -> bool:

@@ -36,6 +36,7 @@ def judge_and_finish(folder):
             assert learner.budget_reached
         assert learner.load_final_weights()
         assert learner.is_best(0)
+        assert learner.data_rank or learner.is_best(-1), "the first rank may ask alone"
         learner.finish()
 
 

@@ -104,6 +104,25 @@ def test_the_other_calls_work():
     assert (learner.best_loss, learner.num_steps, learner.record.seed, learner.broadcast(5)) == (1, 351, 1, 5)
 
 
+def test_a_score_from_before_the_loop_counts():
+    learner = port().learner
+    assert not learner.is_best(1.0)
+    learner.steps(10)
+    assert [learner.is_best(score) for score in (9.0, 0.5)] == [False, True]
+
+
+def test_the_steps_of_a_wrapped_optimizer_are_counted():
+    script = Script()
+    wrapper = torch.optim.Optimizer(script.model.parameters(), {"lr": 0.01})
+    wrapper.base_optimizer = script.optimizer
+    learner = Learner(script.model, wrapper, log=ListLogger())
+    learner.share(loader(16))
+    for _ in learner.epochs(3):
+        script.train()
+        script.train()
+    assert learner.step_number == 6
+
+
 def test_a_leased_sampler_gives_each_row_once_in_an_epoch():
     script, seen = port(budget=Budget(tokens=40)), []
     with script.learner as learner:
@@ -137,7 +156,8 @@ def make_run(folder, status=None, command="python train.py"):
         ("runs/train", None, "python train.py", False),
         ("other", "interrupted", "python src/train.py --lr 1", False),
         ("runs/train", "finished", "python train.py", True),
-        ("runs/demo", "interrupted", "python demo.py", True),
+        ("runs/demo", "interrupted", "python pretrain.py", True),
+        ("runs/mine", "interrupted", "bash run.sh", False),
     ],
 )
 def test_a_script_waits_beside_its_unfinished_run(tmp_path, folder, status, command, is_alone):

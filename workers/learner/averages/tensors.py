@@ -108,7 +108,7 @@ def _pair(model: nn.Module, ema: Any, found: Mapping[str, Tensor]) -> dict[str, 
     if not paired:
         raise ConfigError(
             "The tensors of ema do not match the model's parameters in number and shape. Pass an average of the model "
-            "that Learner was given."
+            "that Learner was given. Make an average of only a part of it a submodule of that model instead."
         )
     return paired
 

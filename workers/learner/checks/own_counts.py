@@ -22,6 +22,10 @@ LATE_SHARE: Final = 0.25
 LATE_SECONDS: Final = 3.0
 """A loop ignores its run's end if it goes on for this many steps, this share of its earlier ones, and this long."""
 NEW_LOOPS: Final = "learner.steps or learner.epochs"
+IGNORED_END: Final = (
+    "The run has spent its budget, but this loop goes on, and would be stopped before the script saves. Each worker "
+    f"takes only a share of the steps. Loop over {NEW_LOOPS}, or end the loop once learner.budget_reached is true."
+)
 
 
 class FallingRate(Check):
@@ -86,8 +90,8 @@ class IgnoredEnd(Check):
         self._num_late, self._late_since = self._num_late + 1, min(self._late_since, now)
         is_long = self._num_late >= max(LATE_STEPS, LATE_SHARE * (view.num_steps - self._num_late))
         if self._is_stopping() or (is_long and now - self._late_since >= LATE_SECONDS):
-            raise ScriptError(
-                "The run has spent its budget, but this loop goes on, and would be stopped before the script saves. "
-                f"Each worker takes only a share of the steps. Loop over {NEW_LOOPS}, or end the loop once "
-                "learner.budget_reached is true."
-            )
+            raise ScriptError(IGNORED_END)
+
+    def before_checkpoint(self) -> None:
+        if self._num_late and self._is_stopping():  # the signal came after this check of the step
+            raise ScriptError(IGNORED_END)

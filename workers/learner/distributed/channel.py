@@ -12,7 +12,7 @@ import copy
 import secrets
 import time
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Final
@@ -54,10 +54,11 @@ class Channel:
         self.is_leader = self.index == LEADER
         self.followers = range(1, len(ranks))
         self._tag: int = Tag.CALLS
+        self._num_verdicts = 0
         self._wait_seconds = WAIT_SECONDS_MAX
         try:
-            store = _meet(self.ranks, timeout_seconds)
-            gloo = dist.ProcessGroupGloo(store, self.index, len(ranks), timedelta(seconds=RANK_SECONDS))
+            self._store = _meet(self.ranks, timeout_seconds)
+            gloo = dist.ProcessGroupGloo(self._store, self.index, len(ranks), timedelta(seconds=RANK_SECONDS))
         except RuntimeError as error:
             raise HangError(
                 f"Ranks {list(ranks)} could not connect to each other ({error}). Check that all are running, and set "
@@ -65,6 +66,15 @@ class Channel:
             ) from error
         self.connection = Connection(gloo, self.followers if self.is_leader else [LEADER])
         weakref.finalize(self, self.connection.close)  # also at the interpreter's exit
+
+    def share_verdict(self, judge: Callable[[], bool]) -> bool:
+        """Return the leader's result of `judge`. The leader does not wait, so it may be the only rank that asks."""
+        self._num_verdicts += 1
+        key = f"verdict {self._num_verdicts}"
+        if self.is_leader:
+            self._store.set(key, str(int(judge())))
+        self._store.wait([key], timedelta(seconds=RANK_SECONDS))
+        return bool(int(self._store.get(key)))
 
     def lane(self, tag: int, wait_seconds: float = WAIT_SECONDS_MAX) -> Channel:
         """Return a channel on the same sockets for the messages with this tag. Closing either closes both.

@@ -46,7 +46,7 @@ class AloneLoop:
             raise UsageError("This loop can be iterated only once. Put all training into one loop.")
         self._has_begun, engine = True, self._script.engine
         steps = Subscriber(lambda _: self._script.rates.follow(), self._after_step, replayed=self._after_step)
-        with engine.hooks, steps.follow([*filter(has_hooks, nested_optimizers(engine.options.optimizers))][:1]):
+        with engine.hooks, steps.follow([*filter(has_hooks, nested_optimizers(engine.options.optimizers[:1]))][-1:]):
             for number in self._numbers:
                 engine.poll()
                 if engine.view.is_finished or engine.stop_requested:

@@ -100,7 +100,7 @@ def guard_saves(engine: Engine) -> ScriptSaves | None:
     options, store, name = engine.options, engine.parts.store, engine.view.name
 
     def describe() -> Save:
-        final = str(engine.view.versions) if engine.session.holds_final else ""
+        final = str(engine.view.versions) if engine.session.holds_final and not engine.has_best_model else ""
         return Save(writer=f"{name}-{options.hello.incarnation}", num_steps=engine.view.num_steps, final=final)
 
     folder = Path.cwd() if os.access(".", os.W_OK) else Path(tempfile.gettempdir())

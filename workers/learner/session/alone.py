@@ -2,12 +2,14 @@
 
 import math
 from collections.abc import Sequence
+from functools import partial
 
 from isles.proto.errors import ScriptError
 from isles.proto.messages import LOSS_METRIC
 from isles.proto.observability.validation_marks import ValidationSchedule
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.privacy.ledger_places import ledger_places
+from isles.workers.learner.session.best_scores import BestScores
 from isles.workers.learner.session.interface import LearnerSession
 from isles.workers.learner.session.offline import OfflineSession
 from isles.workers.learner.session.options import Options
@@ -24,7 +26,7 @@ class AloneSession(OfflineSession):
         self._loaded = loaded
         self._log = options.log or default_log(options.hello.id, "info")
         self._validations, self._validated_at = ValidationSchedule(), 0.0
-        self._best: dict[str, float] = {}
+        self._best = BestScores(None, None, "")
 
     def start(self) -> None:
         if self._options.new_run is None or not self._options.new_run.budget.tokens:
@@ -80,10 +82,8 @@ class AloneSession(OfflineSession):
         self.view.budget_reached = self.view.is_finished = True
 
     def is_best(self, metric: str, score: float, *, greater_is_better: bool) -> bool:
-        score = float(self._on_leader(lambda _: -score if greater_is_better else score))
-        if is_best := score < self._best.get(metric, math.inf):
-            self._best[metric] = score
-        return is_best
+        judge = partial(self._best.is_best, metric, score, lambda _: None, greater_is_better=greater_is_better)
+        return judge() if self._group is None else self._group.calls.channel.share_verdict(judge)
 
     def begin_validation(self) -> None:
         self._validated_at = self._options.clock.now()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from isles.proto.messages import ShardGroup
@@ -162,8 +163,8 @@ class RankSession(LearnerSession):
         self.call("validation report", self._local.take_validation, lambda: reading)
 
     def is_best(self, metric: str, score: float, *, greater_is_better: bool) -> bool:
-        judge = self._local.is_best
-        return bool(self.call("is_best", lambda _: judge(metric, score, greater_is_better=greater_is_better)))
+        judge = partial(self._local.is_best, metric, score, greater_is_better=greater_is_better)
+        return self.group.calls.channel.share_verdict(judge)
 
     def finish(self) -> None:
         self.call("finish", lambda _: self._local.finish())
