@@ -81,6 +81,7 @@ def test_a_loop_that_is_stopped_beyond_the_end_of_its_run_is_refused_at_once(loo
     script = start(loop_cluster, tokens=20)
     train(script, lambda _: 0.01)
     until(lambda: script.learner.flush() and script.learner.is_finished, "the end")
+    train(script, lambda _: 0.01, 1)
     script.learner.engine.signals.received = signal.SIGTERM
     with pytest.raises(ScriptError, match="spent its budget, but this loop goes on"):
         train(script, lambda _: 0.01, 1)

@@ -89,9 +89,10 @@ class IgnoredEnd(Check):
         now = self._clock.now()
         self._num_late, self._late_since = self._num_late + 1, min(self._late_since, now)
         is_long = self._num_late >= max(LATE_STEPS, LATE_SHARE * (view.num_steps - self._num_late))
-        if self._is_stopping() or (is_long and now - self._late_since >= LATE_SECONDS):
+        if is_long and now - self._late_since >= LATE_SECONDS:
             raise ScriptError(IGNORED_END)
+        self.before_checkpoint()
 
     def before_checkpoint(self) -> None:
-        if self._num_late and self._is_stopping():  # the signal came after this check of the step
+        if self._num_late > 1 and self._is_stopping():  # any loop may take one step too many
             raise ScriptError(IGNORED_END)
