@@ -17,7 +17,7 @@ def prepare_averages(engine: Engine) -> Callable[[], None]:
         def watch() -> None:
             if engine.record.has_stricter_checks:
                 options.checks.add(check)
-                engine.after_sync.extend(probe.after_sync for probe in check.probes)
+                engine.after_sync.append(check.after_sync)
 
         return watch
     horizon = AverageHorizon(options.averages, lambda: engine.view)

@@ -37,7 +37,7 @@ class UndeclaredAverage(Check):
         trained = (one for one in model.parameters() if one.requires_grad and _has_values(one))
         parameter = next((one for one in trained if one.dim() > 1 and sample(one).any()), None)
         self._pairs = [] if parameter is None else [(one, parameter) for one in _find_copies(parameter, model)]
-        self.probes: list[UpdateProbe] = []
+        self._probes: list[UpdateProbe] = []
         self._num_updates: Tensor | int = 0
         self._reading: HostCopy | None = None
         self._num_steps = 0
@@ -45,15 +45,24 @@ class UndeclaredAverage(Check):
         """The IDs of the copies that have had gradients, as a second network with the same initial weights does."""
 
     def start(self) -> None:
-        self.probes = [UpdateProbe(lambda pair=pair: pair) for pair in self._pairs]  # type: ignore[misc]
+        self._probes = [UpdateProbe(lambda pair=pair: pair) for pair in self._pairs if self._is_readable]  # type: ignore[misc]
         for copy in (one for one, _ in self._pairs if one.requires_grad):
             hook = copy.register_post_accumulate_grad_hook(lambda one: self._trained.add(id(one)))  # type: ignore[no-untyped-call]
             self._hooks.callback(hook.remove)
 
+    @property
+    def _is_readable(self) -> bool:
+        """False once FSDP has freed one of the tensors, which was then only a gathered copy."""
+        return all(_has_values(one) for pair in self._pairs for one in pair)
+
+    def after_sync(self) -> None:
+        for probe in self._probes if self._is_readable else ():
+            probe.after_sync()
+
     def after_step(self, step: StepReport) -> None:
-        if not self.probes:
+        if not (self._probes and self._is_readable):
             return
-        moves = (probe.read() for probe in self.probes)
+        moves = (probe.read() for probe in self._probes)
         are_updates = torch.stack([(weight > 0) & (weight < WEIGHT_MAX) & (fit > FIT_MIN) for weight, fit in moves])
         self._num_updates, self._num_steps = self._num_updates + are_updates.long(), self._num_steps + 1
         if self._num_steps % READ_STEPS:
