@@ -1186,6 +1186,9 @@ class Lane(Part):
         return self.stripe(max(0, (number - self.first - self.width) // self.period + 1))
 
 
+AHEAD_MAX: Final = 256
+
+
 class StepsUsed(Part):
     """How far a worker's loop has come in its step numbers."""
 
@@ -1200,6 +1203,8 @@ class StepsUsed(Part):
     num_stripes: Count = 0
     """The stripes of `lane` that it has begun since that block."""
     num_rollbacks: Count = 0
+    ahead: Annotated[tuple[tuple[Count, Count], ...], Field(max_length=AHEAD_MAX, fail_fast=True)] = ()
+    """The numbers of each later pass whose batch it is loading. They are no longer in the rest of its block."""
 
 
 class Progress(Message):
@@ -1727,6 +1732,8 @@ class AskSteps(Message):
     """The script's present learning rate, divided by the one with which it created the optimizer."""
     used: StepsUsed = StepsUsed()
     """An earlier block that the worker has not begun is given out again."""
+    period: Count = 0
+    """The numbers in an epoch whose batches the workers divide, or 0. `multiple` counts from the start of each."""
 
 
 class StepsGranted(Message):
@@ -1739,6 +1746,8 @@ class StepsGranted(Message):
     """The newest `rate_share` of a request, unless it was this worker's."""
     lane: Lane | None = None
     """For an outage before the next block."""
+    origin: Count = 0
+    """Where a run went on that release 0.14 had begun. That one read other rows for the numbers before."""
 
 
 class ClaimBest(Message):

@@ -102,6 +102,12 @@ class Checks:
             self._after_step.append(check.after_step)
             check.start()
 
+    def allow_equal_batches(self) -> None:
+        """Stop hashing the batches, because the broker's numbers divide them."""
+        for check in {self._batches, self._loader}.intersection(self._started):
+            self._after_step.remove(check.after_step)
+            check.close()
+
     def after_step(self, step: StepReport) -> None:
         self._run(self._after_step, step)
 
