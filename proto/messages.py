@@ -487,6 +487,8 @@ class Timing(Part):
     """The slowest fragment's round as it would be with overlap."""
     waits_to_whiten: bool = False
     """It has waited first for a whitened version that it holds."""
+    idle_seconds: Seconds = 0.0
+    """All its other time inside isles: to synchronise, and to wait for step numbers or for the others' last work."""
 
 
 class SyncInfo(Part):

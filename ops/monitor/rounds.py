@@ -29,10 +29,11 @@ def worker_shares(status: Status) -> tuple[WorkerShare, ...]:
     )
 
 
-def _waiting_fraction(timing: Timing | None) -> float | None:
-    if timing is None or not timing.trained_seconds:
-        return None
-    return timing.waited_seconds / (timing.waited_seconds + timing.trained_seconds)
+def _waiting_fraction(*timings: Timing | None) -> float | None:
+    """Return the share of the workers' time that is spent inside isles, for rounds or otherwise."""
+    stepped = [one for one in timings if one is not None and one.trained_seconds]
+    waited = sum(one.waited_seconds + one.idle_seconds for one in stepped)
+    return waited / (waited + sum(one.trained_seconds for one in stepped)) if stepped else None
 
 
 def rounds_view(status: Status, health: Health | None = None, recent_waiting: float | None = None) -> RoundsView | None:
@@ -52,7 +53,8 @@ def rounds_view(status: Status, health: Health | None = None, recent_waiting: fl
         StragglerView(name, one.cause, one.seconds, one.needed_by, shares.get(name, 0.0))
         for name, one in sorted(slow.items(), key=lambda item: -item[1].seconds)
     )
-    times = round_times(one.timing for one in learners if one.learner in awaited and one.presence != "archived")
+    timings = [one.timing for one in learners if one.learner in awaited and one.presence != "archived"]
+    times = round_times(timings)
     if times is None:
         return RoundsView(min(versions), stragglers=stragglers)
     write_seconds = status.store.write_seconds if status.store else 0.0
@@ -64,7 +66,7 @@ def rounds_view(status: Status, health: Health | None = None, recent_waiting: fl
         per_fragment=min(versions),
         steps=times.round_steps,
         seconds=times.round_seconds,
-        waiting_fraction=times.waiting_fraction,
+        waiting_fraction=_waiting_fraction(*timings),
         advice=advice(times, list(costs.values()), slow, write_seconds).text if times.is_waiting_long else "",
         stragglers=stragglers,
         limited_by=limit,

@@ -305,7 +305,7 @@ class LocalSession(LearnerSession):
 
     def flush(self, timeout_seconds: float, *, may_end: bool = True) -> bool:
         """See `Learner.flush`. With `may_end`, a finished run's model may become final without more work from here."""
-        parts = self._active_parts
+        parts, begun = self._active_parts, self._options.clock.now()
         parts.run_progress.was_short_at_step = False
         parts.executor.check_model()
         if self._is_flushing:
@@ -322,6 +322,7 @@ class LocalSession(LearnerSession):
             own_progress.report(parts.comm_thread, parts.run_progress)
         if parts.checkpoints.has_unsaved_steps:
             parts.checkpoints.write_if_due()
+        own_progress.count_idle(begun)
         own_progress.restart_step_timer()
         return parts.machine.is_drained
 

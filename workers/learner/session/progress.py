@@ -54,6 +54,7 @@ class OwnProgress:
         self.seconds_waited = 0.0
         """See `Learner.seconds_waited`. It grows during a wait, which shows the broker that this thread is alive."""
         self.thread = ThreadUse()
+        self._seconds_idle = 0.0
         self._unpaced = Counters()
         self._short_run = ShortRunWatch(options.planned_steps)
         self._options = options
@@ -108,6 +109,12 @@ class OwnProgress:
         self.restart_step_timer()
         self.seconds_waited += self._stepped_at - since
 
+    def count_idle(self, begun: float) -> None:
+        """Count the time since `begun` as a wait for work, which is no part of an inner step."""
+        seconds = self._clock.now() - begun
+        self._seconds_idle += seconds
+        self._stepped_at += seconds
+
     def restart_step_timer(self) -> None:
         """Start timing the next inner step, so that the time until now is not part of it."""
         self._stepped_at = self._clock.now()
@@ -154,6 +161,7 @@ class OwnProgress:
             round_seconds=self._machine.round_seconds,
             trained_seconds=max(0.0, self.counters.seconds),
             waited_seconds=max(0.0, waited),
+            idle_seconds=max(0.0, self._seconds_idle + self.seconds_blocked) if self._privacy is None else 0.0,
             overlapped_seconds=self._machine.overlapped_seconds,
             waits_to_whiten=self._machine.waits_to_whiten,
         )
