@@ -45,6 +45,8 @@ class _Counter(BaseModel):
     returned: list[Block] = Field(default_factory=list)
     holders: dict[str, _Holder] = Field(default_factory=dict)
     num_rollbacks: int = 0
+    origin: int | None = None
+    """See `StepsGranted`. None before the first request, and in a counter of release 0.14."""
     rate_share: float | None = None
     rate_source: str = ""
     """The newest `rate_share` of a request, and the incarnation that sent it."""
@@ -64,6 +66,12 @@ class StepCounter:
         counter = self._read()
         if num_rollbacks != counter.num_rollbacks:
             counter.next, counter.returned, counter.holders, counter.num_rollbacks = ask.done, [], {}, num_rollbacks
+        if counter.origin is None:
+            if ask.period:  # what is left of the unfinished epoch's numbers must cover all of its batches
+                start, left = ask.done - ask.done % ask.period, ask.period - 1
+                given = min(max(0, counter.next - start), left)
+                counter.next, counter.returned, counter.holders = start + given - given % ask.multiple, [], {}
+            counter.origin = counter.next
         free, is_exact = FreeNumbers(counter.returned, counter.next), not ask.lead_max
         used = ask.used if ask.used.num_rollbacks == num_rollbacks else StepsUsed(num_rollbacks=num_rollbacks)
         if session.id in counter.holders and counter.holders[session.id].incarnation == session.incarnation:
@@ -76,10 +84,10 @@ class StepCounter:
         elif free.top < ask.end:  # otherwise only gaps are left, and the counter has kept up
             free.skip_to(ask.done)
         first, limit = free.lowest(ask.end, [] if is_exact else avoided)
-        end = min(-(-(first + ask.count) // ask.multiple) * ask.multiple, limit)
+        end = min(_aligned(first + ask.count, ask), limit)
         free.remove(first, end)
         lane = _lane(counter, session.id, free.top, ask)
-        if first < end or used.first < used.end:
+        if first < end or used.first < used.end or used.ahead:
             counter.holders[session.id] = _Holder(
                 incarnation=session.incarnation, used=used, serial=ask.serial, block=(first, end), lane=lane
             )
@@ -87,7 +95,7 @@ class StepCounter:
         if ask.rate_share is not None:
             counter.rate_share, counter.rate_source = ask.rate_share, session.incarnation
         self._write(counter, free)
-        return StepsGranted(first=first, end=end, lane=lane, peer_rate_share=peer_rate_share)
+        return StepsGranted(first=first, end=end, lane=lane, peer_rate_share=peer_rate_share, origin=counter.origin)
 
     def leave(self, now: float) -> None:
         """Take back the numbers of a worker that has just left, since only its session says how far it came."""
@@ -110,7 +118,11 @@ class StepCounter:
             if has_left or has_expired or not self._membership.is_current(name, holder.incarnation):
                 _take_back(free, counter.holders.pop(name), used)
                 _remove_stripes(free, used)
-                free.add(used.first if has_left else used.last, used.end)  # a worker may die before it has saved
+                for block in (*used.ahead, (used.first, used.end)):
+                    free.add(*block)
+                if not has_left:  # a worker may die before it has saved
+                    after = used.last + used.ahead[0][1] - used.ahead[0][0] if used.ahead else used.end
+                    free.add(used.last, after)
                 continue
             if name not in live:
                 self._missed_at[name] = missed_at
@@ -129,6 +141,12 @@ class StepCounter:
         value = counter.model_dump_json(exclude_defaults=True).encode()
         if value != self._index.value(STEP_COUNTER):  # an idle worker keeps asking
             self._index.put_value(STEP_COUNTER, value)
+
+
+def _aligned(number: int, ask: AskSteps) -> int:
+    """Round the end of a block up to a whole accumulation, or to the end of its epoch."""
+    offset = number % ask.period if ask.period else number
+    return number + min(-offset % ask.multiple, ask.period - offset if ask.period else ask.multiple)
 
 
 def _take_back(free: FreeNumbers, holder: _Holder, used: StepsUsed) -> None:

@@ -10,7 +10,7 @@ This file holds the public API and its documentation. `engine` joins the run and
 has `steps` and `epochs`, and `budget` ends them. `checks` refuses what would spoil the run.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from copy import deepcopy
 from dataclasses import replace
@@ -352,24 +352,42 @@ class Learner:
         return self._begin_loop("epochs", numbers)
 
     def share(self, loader: Any) -> Any:
-        """Return a training loader whose rows are divided among the workers. Call it before `steps` or `epochs`.
+        """Return a loader that gives this worker some of each epoch's batches. Call it before `steps` or `epochs`.
 
-        It keeps the loader's length, attributes, `collate_fn`, worker processes and `drop_last`, and shuffles by the
-        run's seed. With private data, or with a sampler that cannot be divided, such as a weighted one, each worker
-        draws its own batches. Under `no_grad`, and outside the loop, it yields all of the loader's own batches.
+        They are the batches that the loader itself would make, under generators that the run's seed and the epoch
+        determine. Share all loaders that are read in step. With private data, or with a loader that has an `__iter__`
+        of its own, each worker draws its own batches. Under `no_grad`, and outside the loop, it yields all batches.
+
+        In `epochs`, its length after this worker's batches is their number, so that a mean over it is right.
 
         Args:
             loader: A `DataLoader`, or a wrapper around one, such as those of Accelerate and timm. With `steps`, its
                 data set may be an `IterableDataset` of the datasets library.
 
         Raises:
-            UsageError: If the worker was started or shares a loader already, or `loader` is of another kind.
+            UsageError: If the worker was started, `loader` is of another kind, or one of several is a stream.
         """
         self.engine.check_not_started("Call share before steps or epochs.")
-        if self._shared is not None:
-            raise UsageError("A Learner shares one loader. Leave the others as they are, or use a ConcatDataset.")
-        self._shared = ScriptLoader(loader)
-        return loader if self.engine.options.is_alone else SharedLoader(self._shared, lambda: self._loop)
+        shared = ScriptLoader(loader)
+        if self._shared is None:
+            self._shared = shared
+        elif shared.is_stream or self._shared.is_stream:
+            raise UsageError("A stream must be the only shared loader. Leave the others as they are.")
+        else:
+            self._shared.group.append(shared)
+        return loader if self.engine.options.is_alone else SharedLoader(shared, lambda: self._loop)
+
+    def enumerate[T](self, batches: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
+        """Number the batches of a shared loader in `epochs` as one machine would. Elsewhere it is `enumerate`.
+
+        Python's `enumerate` counts only this worker's batches. Use this for a rate, or for a file's name.
+
+        Args:
+            batches: The shared loader, also inside `zip` or a progress bar.
+            start: The index of an epoch's first batch.
+        """
+        for own, batch in enumerate(batches):
+            yield start + (self._loop.index_in_epoch(own) if isinstance(self._loop, EpochLoop) else own), batch
 
     def report(self, **metrics: SupportsFloat | None) -> None:
         """Show metrics of the present step of `steps` or `epochs`, as in `learner.report(loss=loss)`.

@@ -39,10 +39,10 @@ def rows_by_epoch(results):
 @pytest.mark.parametrize(("num_rows", "batch_size"), [(203, 8), (400, 50)])
 def test_each_epoch_trains_each_row_once_and_all_end_on_the_final_weights(loop_cluster, num_rows, batch_size):
     scripts = [Script(loop_cluster, name) for name in "abc"]
-    results = together(scripts, lambda script, meet: train(script, loader(num_rows, batch_size), 4, meet))
+    results = together(scripts, lambda script, meet: train(script, loader(num_rows, batch_size, shuffle=True), 4, meet))
     counts = rows_by_epoch(results)
     assert set(counts.values()) == {1}
-    assert len(counts) >= 4 * (num_rows - 2), "a worker skips a single row that makes no batch"
+    assert len(counts) == 4 * num_rows
     assert all(2 <= len(batch) <= batch_size for epochs, _ in results for _, own in epochs for batch in own)
     assert all(epochs[-1][0] == 3 and all(own for _, own in epochs[:-1]) for epochs, _ in results)
     assert are_equal(*(state for _, state in results))
@@ -51,12 +51,12 @@ def test_each_epoch_trains_each_row_once_and_all_end_on_the_final_weights(loop_c
 
 @pytest.mark.parametrize(
     ("options", "sizes"),
-    [({}, [8, 5, 4]), ({"drop_last": True}, [8, 8]), ({"num_workers": 1}, [8, 5, 4])],
-    ids=["no tiny batch", "drop_last", "prefetching"],
+    [({}, [8, 8, 2]), ({"drop_last": True}, [8, 8]), ({"num_workers": 1}, [8, 8, 2])],
+    ids=["short batch", "drop_last", "prefetching"],
 )
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # the loader forks
 def test_a_lone_worker_has_the_batches_of_one_machine(loop_cluster, options, sizes):
-    epochs, _ = train(Script(loop_cluster), loader(17, **options), 3)
+    epochs, _ = train(Script(loop_cluster), loader(18, **options), 3)
     assert [(epoch, list(map(len, own))) for epoch, own in epochs] == [(epoch, sizes) for epoch in range(3)]
 
 
@@ -107,7 +107,7 @@ def test_a_changed_budget_keeps_the_epochs_in_their_range(loop_cluster, change, 
     [({}, WeightedRandomSampler([1] * 10 + [0] * 70, 80)), ({"private_data": True}, range(10))],
     ids=["weighted", "private"],
 )
-def test_batches_that_cannot_be_divided_stay_the_loaders_own(loop_cluster, options, sampler):
+def test_the_batches_are_those_of_the_loaders_sampler(loop_cluster, options, sampler):
     data = loader(80, 5, sampler=sampler)
     epochs, _ = train(Script(loop_cluster, **options), data, 3)
     assert [(epoch, len(own)) for epoch, own in epochs] == [(epoch, len(data)) for epoch in range(3)]
@@ -150,19 +150,18 @@ def test_an_epoch_that_is_cut_short_is_refused(loop_cluster):
         run()
 
 
-def test_a_break_at_a_step_of_the_last_epoch_also_ends_a_worker_that_is_behind(loop_cluster):
+def test_a_break_at_the_last_step_of_an_epoch_leaves_nothing_out_and_one_in_the_last_epoch_ends_the_worker(
+    loop_cluster,
+):
     script = Script(loop_cluster)
     learner, shared = script.learner, script.learner.share(loader(80))
-    epochs = learner.epochs(3)
-    epochs.numbers.take(1)  # as if another worker had these numbers, but not yet their rows
-    epochs.numbers.take(1)
     with pytest.warns(UserWarning, match="not the final one"):  # noqa: PT031
-        for epoch in epochs:  # noqa: B007
+        for _ in learner.epochs(3):
             for [rows] in shared:
                 script.train(rows)
-                if learner.step_number >= 21:
+                if learner.step_number >= 20:
                     break
-    assert epoch == 1
+    assert len(script.rates) == 21
 
 
 SCHEDULES = {
@@ -201,7 +200,7 @@ def test_a_schedulers_unit_follows_from_its_calls_also_for_a_late_worker(loop_cl
     assert numbers == [*range(1, 20), 19]
     assert late.learner.step_number == 20
     assert first.rates == pytest.approx(alone.rates[:10])
-    assert late.rates[1:-1] == pytest.approx(alone.rates[11:-1])
+    assert late.rates[1:] == pytest.approx(alone.rates[11:])
 
 
 def test_epochs_that_count_from_one_begin_at_step_zero(loop_cluster):
@@ -217,9 +216,9 @@ def test_epochs_that_count_from_one_begin_at_step_zero(loop_cluster):
     learner = script.learner
     list(run(alone, loader(40), range(1, 3)))
     numbers = [learner.step_number for _ in run(script, learner.share(loader(40)), learner.epochs(1, 3))]
-    assert numbers == [*range(9), 8], "the last batch repeats a number, so that no script ends its loop itself"
+    assert numbers == list(range(10))
     assert learner.step_number == 10
-    assert script.rates[:-1] == pytest.approx(alone.rates[:-1])
+    assert script.rates == pytest.approx(alone.rates)
 
 
 def test_a_prepared_loader_keeps_accelerates_accumulation(loop_cluster):

@@ -17,7 +17,12 @@ JUMP_MIN: Final = 3
 """Steps that the run's number must advance at once, so that a rate that follows it clearly falls further."""
 OWN_JUMPS_MAX: Final = 6
 """Such jumps in a row that a falling rate may ignore."""
+INDEX_JUMPS_MAX: Final = 3
+"""The same for a rate that rises or falls within a shared epoch. The first epoch must show it."""
 REMEDY: Final = f"If that is meant, pass scheduler_steps={OWN_STEPS!r} to Learner."
+INDEX_REMEDY: Final = (
+    f"Write learner.enumerate(loader) for enumerate(loader), or use learner.step_number, or leave share out. {REMEDY}"
+)
 
 
 class RateWatch:
@@ -28,6 +33,7 @@ class RateWatch:
         self._base: Any = getattr(optimizer, "defaults", {}).get("lr")
         self._steps: deque[tuple[int, float]] = deque(maxlen=4)
         """The number and the rate of the last optimizer steps."""
+        self.has_divided_epochs = False
         self._peak = 0.0
         self._num_own_jumps = self._num_apart = 0
         self._apart_since = 0.0
@@ -42,9 +48,12 @@ class RateWatch:
             return
         numbers, rates = zip(*self._steps, strict=True)
         stride, jump, fall = numbers[1] - numbers[0], numbers[2] - numbers[1], rates[0] - rates[1]
-        if fall > 0 and 0 < JUMP_MIN * stride <= jump:  # a script may set the rate before its step, or after it
+        is_moving = fall != 0 if self.has_divided_epochs else fall > 0
+        if is_moving and 0 < JUMP_MIN * stride <= jump:  # a script may set the rate before its step, or after it
             is_even = all(0.7 < (before - after) / fall < 1.4 for before, after in (rates[1:3], rates[2:4]))
             self._num_own_jumps = self._num_own_jumps + 1 if is_even else 0
+        if self.has_divided_epochs and self._num_own_jumps >= INDEX_JUMPS_MAX:
+            raise ScriptError(f"The learning rate follows this worker's own count of batches. {INDEX_REMEDY}")
         if self._num_own_jumps >= OWN_JUMPS_MAX:
             raise ScriptError(
                 "The learning rate falls with this worker's own count of steps, so it would not reach its end. Compute "

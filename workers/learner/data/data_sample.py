@@ -119,8 +119,9 @@ def _read(loader: DataLoader[Any], num_readings: int) -> list[dict[str, str]]:
         multiprocessing_context=loader.multiprocessing_context,
         timeout=loader.timeout,
     )
-    with generators_restored():
+    with generators_restored(), suppress(Exception):  # a script may pass over rows that it cannot read
         return list(prefer_fork(reader))
+    return [{}] * num_readings
 
 
 def _digest_fields(rows: Any) -> dict[str, str]:

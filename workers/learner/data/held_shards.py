@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -38,8 +37,6 @@ class HeldShards:
     def __init__(self, order: ExampleSampler) -> None:
         self.leases: dict[int, Lease] = {}
         self.order = order
-        self.end_max = math.inf
-        """Leases of passes that end after this cursor are not read yet."""
 
     @property
     def cursors(self) -> dict[int, int]:
@@ -66,7 +63,7 @@ class HeldShards:
 
     def unread(self) -> list[Lease]:
         """Return the leases with undrawn examples: the lowest pass first, and within it the oldest lease."""
-        unread = (lease for lease in self.leases.values() if lease.undrawn and lease.end <= self.end_max)
+        unread = (lease for lease in self.leases.values() if lease.undrawn)
         return sorted(unread, key=lambda lease: lease.end)
 
 

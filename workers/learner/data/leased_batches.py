@@ -11,27 +11,23 @@ learner's properties, which are equal on all ranks, and on the first rank's cloc
 from __future__ import annotations
 
 import math
-import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from fractions import Fraction
 from itertools import chain
 from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
-from isles.proto.errors import ManifestMismatchError
 from isles.proto.messages import COUNT_MAX
+from isles.workers.learner.data.answers import await_answer
 from isles.workers.learner.data.batch_rules import BatchRule
-from isles.workers.learner.data.data_sample import compare_samples, sample_data
+from isles.workers.learner.data.data_comparison import DataComparison
 from isles.workers.learner.data.held_shards import HeldShards, Lease, Slot, put_back
 from isles.workers.learner.data.leases import STEPS_AHEAD, ShardLeases
 from isles.workers.learner.engine import Engine
 from isles.workers.learner.session.last_work import FLUSH_SECONDS, PeerStallWatch
 from isles.workers.sampling.sampler import ExampleSampler, shuffled_index
-
-POLL_SECONDS: Final = 0.002
-"""Poll interval while waiting for shard leases."""
 
 SPARE_FRACTION_MAX: Final = 1 / 64
 """Largest fraction of the shards that is held to hide a round trip longer than a step."""
@@ -40,22 +36,14 @@ PADDING_TRIES: Final = 16
 """Examples to try for each free place of a batch. A rule may admit none, if the data has few different values."""
 
 
-def await_answer(engine: Engine, is_pending: Callable[[], bool] | None = None) -> None:
-    """Wait for the broker's answer, by default to the request for shards. An outage or a stop ends the wait."""
-    is_pending = is_pending or (lambda: engine.is_awaiting_shards)
-    while is_pending() and engine.view.is_connected and not engine.stop_requested:
-        time.sleep(POLL_SECONDS)
-        engine.poll()
-
-
 class _EpochCounter:
     """Converts a budget in tokens to epochs, which is possible while all steps count the same tokens per example."""
 
-    def __init__(self, engine: Engine, num_examples: int, example_tokens: Fraction | None) -> None:
+    def __init__(self, engine: Engine, num_examples: int) -> None:
         self._engine = engine
         self._num_examples = num_examples
         self._tokens = engine.view.tokens
-        self._example_tokens = example_tokens
+        self._example_tokens: Fraction | None = None
         """None before the first step, and 0 once two steps have differed."""
 
     def count(self, num_trained: int) -> None:
@@ -83,12 +71,9 @@ class LeasedBatches:
         engine: A started worker.
         num_examples: Size of the data set.
         rule: Chooses the examples that share a batch.
-        example_tokens: What an example counts for in the budget, or 0 if that varies. By default, the steps show it.
     """
 
-    def __init__(
-        self, engine: Engine, num_examples: int, rule: BatchRule, *, example_tokens: Fraction | None = None
-    ) -> None:
+    def __init__(self, engine: Engine, num_examples: int, rule: BatchRule) -> None:
         self._engine = engine
         self._rule = rule
         self._order = order = ExampleSampler(num_examples, 1, list, seed=engine.record.seed)
@@ -100,40 +85,20 @@ class LeasedBatches:
             pass_length=order.slots_per_pass,
             num_spare_max=int(SPARE_FRACTION_MAX * order.num_shards),
         )
-        self._counter = _EpochCounter(engine, num_examples, example_tokens)
+        self._counter = _EpochCounter(engine, num_examples)
         self._drawn: deque[list[list[Slot]]] = deque()
         """Each undelivered batch, by rank."""
         self._delivered: list[Slot] = []
         self._step_examples = 1
         self._own_key = f"{engine.view.name} {engine.view.num_steps} {engine.view.merged_progress}"
         self._own_position = 0
-        self._is_compared = False
-        self._awaited: tuple[DataLoader[Any], dict[str, str]] | None = None
-        """The loader and its sample, until the broker has answered with the run's."""
+        self._comparison: DataComparison | None = None
 
     def compare_data(self, loader: DataLoader[Any]) -> None:
         """Raise ManifestMismatchError if the loader's rows are not the other learners'. Call it before `draw`."""
-        engine = self._engine
-        if not self._is_compared and engine.has_shared_data:
-            self._is_compared = True
-            self._awaited = loader, sample_data(loader)  # on every rank, so that an unreadable row fails them all
-            engine.offer_sample(self._awaited[1])
-            engine.request_shards(len(engine.view.shards), total=self._order.num_shards)
-            await_answer(self._engine)
-        self._check_data()
-
-    def _check_data(self) -> None:
-        """Compare the samples once the broker has answered, which an outage may put off."""
-        engine = self._engine
-        if self._awaited is None or (first := engine.first_sample()) is None:
-            return
-        loader, own = self._awaited
-        is_other, text = engine.broadcast(compare_samples(first, own, loader))
-        if is_other:
-            raise ManifestMismatchError(text)
-        self._awaited = None
-        if text:
-            engine.local.warn("data.differs", text)
+        if self._engine.has_shared_data:
+            self._comparison = self._comparison or DataComparison(self._engine, loader, self._order.num_shards)
+            self._comparison.check()
 
     def draw(self, batch_size: int) -> list[int]:
         """Return this rank's next `batch_size` indices, or fewer if the rule allows short batches.
@@ -143,13 +108,9 @@ class LeasedBatches:
         """
         num_ranks = self._engine.data_world_size
         if not self._rule.is_per_rank:
-            return self.draw_dealt(batch_size * num_ranks)
-        self._drawn.append([self._draw(batch_size) for _ in range(num_ranks)])
-        return [self._index(slot) for slot in self._drawn[-1][self._engine.data_rank]]
-
-    def draw_dealt(self, count: int) -> list[int]:
-        """Return this rank's part of `count` indices. It waits as `draw` does."""
-        self._deal(count)
+            self._deal(batch_size * num_ranks)
+        else:
+            self._drawn.append([self._draw(batch_size) for _ in range(num_ranks)])
         return [self._index(slot) for slot in self._drawn[-1][self._engine.data_rank]]
 
     def draw_shared(self, count: int) -> list[int]:
@@ -188,7 +149,8 @@ class LeasedBatches:
 
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
         """Call `Learner.step` with the cursors after the delivered batches, and exchange finished shards."""
-        self._check_data()
+        if self._comparison is not None:
+            self._comparison.check()
         trained, self._delivered = self._delivered, []
         for lease, cursor in trained:
             if lease is not None:

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import ShardGroup
-from isles.workers.learner.data.leased_batches import await_answer
+from isles.workers.learner.data.answers import await_answer
 from isles.workers.learner.data.leases import ASK_SHARDS_SECONDS, ShardLeases
 from isles.workers.learner.data.stream_shards import Example, SourceShards, StreamSource
 from isles.workers.learner.engine import Engine

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sized
+from operator import length_hint
 from typing import Any, Final, cast
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
@@ -82,7 +83,7 @@ def check_prefetching(engine: Engine, loader: DataLoader[Any], batch_size: int) 
     """Raise UsageError unless all ranks draw and deliver batches at the same points of the loop. Collective."""
     if not loader.in_order:
         raise UsageError("A loader with in_order=False hides which batches were trained on. Set in_order=True.")
-    own = [dataset_size(loader), batch_size, loader.num_workers * (loader.prefetch_factor or 0)]
+    own = [length_hint(loader.dataset), batch_size, loader.num_workers * (loader.prefetch_factor or 0)]
     if (leaders := list(engine.broadcast(own))) != own:
         raise UsageError(
             f"The data set size, batch size and number of prefetched batches are {own} on this rank, but {leaders} on "
@@ -93,7 +94,8 @@ def check_prefetching(engine: Engine, loader: DataLoader[Any], batch_size: int) 
 def with_batches(loader: DataLoader[Any], batches: Iterable[list[int]]) -> DataLoader[Any]:
     """Copy a loader with another batch sampler. The original may also serve validation, so it stays as it is."""
     other = copy.copy(loader)
-    vars(other).update(batch_sampler=batches, _iterator=None)  # DataLoader forbids the assignment
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    vars(other).update({name: batches}, _iterator=None)  # DataLoader forbids the assignment
     return prefer_fork(other)
 
 

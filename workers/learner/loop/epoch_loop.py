@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from itertools import islice
+from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
+import torch
+
 from isles.proto.errors import ScriptError, UsageError
-from isles.workers.learner.loop.epoch_rows import EpochRows, LeasedRows, OwnRows, work_undone
+from isles.workers.learner.checks.own_index import own_index_refusal
+from isles.workers.learner.loop.batch_reader import divide
+from isles.workers.learner.loop.epoch_rows import Batch, DividedRows, OwnRows
 from isles.workers.learner.loop.length import ROUNDING, Length
 from isles.workers.learner.loop.run_loop import RunLoop, describe_site
 from isles.workers.learner.loop.script_loader import ScriptLoader
+from isles.workers.learner.loop.shared_loader import Load, own_loads
 from isles.workers.learner.rates.called_schedulers import Place
 from isles.workers.learner.script import ScriptDriver
 
-LAG_MAX: Final = 0.5
-"""Sweeps by which the run's work may be past a worker's sweep. After an outage, the leased rows are further behind."""
+SLOTS: Final = "script_loop_batches"
+"""Key of the run record's task setting with the batches that the first worker's loader had."""
 
 
 class EpochLoop(RunLoop):
@@ -31,25 +37,39 @@ class EpochLoop(RunLoop):
             raise UsageError(f"{what} has no known length, so learner.epochs cannot count it. Use learner.steps.")
         if not len(loader.original):
             raise UsageError("The shared loader has no batch. Lower the batch size, or unset drop_last.")
-        num_ranks = engine.data_world_size
-        self._loader, self._num_batches, examples = loader, len(loader.original), loader.epoch_examples(num_ranks)
-        describe_site(engine, loader)
-        super().__init__(script, Length("epochs", numbers, examples), {})
-        stride = max(1, round(examples / self._num_batches))  # not the batch size: all sites need one scale
-        self._scale = stride * self._num_batches / examples
-        self._pass_credit = min(loader.batch_size * num_ranks, examples / self._num_batches)
-        self._sweep, self._epoch, self._num_epochs_run = -1, numbers.start, 0
-        self._taken, self._credit = math.floor(engine.view.work_done * self._scale), self._pass_credit
-        """The number of the present pass, and the examples that count towards the next. A short batch gives few."""
-        self._has_batches = self._is_pass_open = self._is_making_up = False
-        self.stated_accumulation = loader.accumulation
-        self.count_in(stride, self._scale)
-        with engine.closing_on_error():
-            is_divided = engine.has_shared_data and loader.is_divisible and not engine.view.is_finished
-            self._rows: EpochRows = (
-                LeasedRows(engine, loader) if is_divided else OwnRows(engine, loader, self.length.work)
+        if len(lengths := {len(one.original) for one in loader.group}) > 1:
+            raise UsageError(
+                f"The shared loaders have {sorted(lengths)} batches, so they cannot be read in step. Share only the "
+                "one whose length is an epoch's."
             )
-        self.stepper = self._rows
+        num_ranks = engine.data_world_size
+        self._loader, examples = loader, loader.epoch_examples(num_ranks)
+        self._num_batches = math.ceil(len(loader.original) / loader.num_dealt(num_ranks))
+        describe_site(engine, loader)
+        refusal = own_index_refusal(checks_rate=not script.rates.is_own)
+        super().__init__(script, Length("epochs", numbers, examples), {SLOTS: self._num_batches}, refusal)
+        self._sweep, self._epoch, self._num_epochs_run = -1, numbers.start, 0
+        self._batch, self._count = Batch(0, 0, engine.view.work_done, 0), 0
+        """The present batch, and how many this worker has begun in the epoch."""
+        self._num_rollbacks = len(engine.record.rollbacks)
+        self._has_batches = self._is_pass_open = self._is_enumerated = self._stops_by_itself = False
+        """The last two say that the script uses `Learner.enumerate`, and that it reads no further than `len`."""
+        self.stated_accumulation = loader.accumulation
+        with engine.closing_on_error():
+            readers = divide(engine, loader) if engine.has_shared_data and not engine.view.is_finished else {}
+        if readers:
+            if self._watch is not None:
+                self._watch.has_divided_epochs = engine.record.has_stricter_checks
+            examples = engine.record.stretch_tokens or examples
+            self.length = replace(self.length, work=examples)
+            num_slots = int(engine.record.task_settings.get(SLOTS) or self._num_batches)
+        else:
+            num_slots = self._num_batches = len(loader.original)
+        stride = max(1, round(examples / num_slots))  # not the batch size: all sites need one scale
+        self.count_in(stride, scale := stride * num_slots / examples)
+        self._rows = (
+            DividedRows(self, readers, num_slots, stride) if readers else OwnRows(self, examples, num_slots, scale)
+        )
 
     # ---------------------------------------------------------------------------------------------------------- epochs
 
@@ -57,135 +77,179 @@ class EpochLoop(RunLoop):
         last = self.length.numbers[-1]
         has_ended = False
         try:
-            while self._await_batch(may_go_on=True):
-                work = self._sweep * self.length.work - work_undone(self.engine)
-                self._epoch = last if self._is_last_sweep else self.length.number_at(self.engine.record, max(0, work))
-                self._has_batches = True
-                self._move_schedulers()
-                self.end_batches()
+            while self._await_sweep():
+                work = self._sweep * self.length.work
+                self._epoch = last if self._is_last_sweep else self.length.number_at(self.engine.record, work)
+                self._batch, self._count, self._has_batches = Batch(self._sweep, 0, work, 0), 0, True
+                self._begin_epoch(0)
                 yield self._epoch
                 self.end_turn()
                 self._num_epochs_run += 1
-                if self._has_batches:
-                    self._leave_epoch_early()
+                has_ended = self.is_over and self._epoch == last
+                if self._has_batches and not self._end_unfinished_iteration():
                     return
                 if not self.is_over:
                     self._end_shared_code()
                     self.end_epoch()
-                has_ended = self.is_over and self._epoch == last
             if self.holds_final and not has_ended:
                 self._epoch = last
                 with self.last_pass():
-                    self._move_schedulers()
-                    self.end_batches()
+                    self._begin_epoch(int(self._stops_by_itself))
                     yield last
         finally:
+            self._show_length(0)
             self.end_loop()
 
-    def _end_shared_code(self) -> None:
-        start = self._sweep * self.length.work - work_undone(self.engine)
-        for call in self.engine.around_batches:
-            call(start, start + self.length.work)
+    def _await_sweep(self) -> bool:
+        """Go on to the sweep of this worker's next batch. Leave the run if it is over."""
+        while self.needs_work():
+            if (sweep := self._rows.next_sweep()) is not None:
+                sweep_min = 0 if self._is_rolled_back else self._sweep + 1
+                self._sweep = min(max(sweep, sweep_min), self._last_sweep)
+                self._num_rollbacks = len(self.engine.record.rollbacks)
+                return True
+            self.await_numbers()
+        return False
 
-    def _leave_epoch_early(self) -> None:
-        """Take a `break` out of the last epoch's batches for the end of this worker, and refuse any other."""
+    def _begin_epoch(self, shown_length: int) -> None:
+        self._show_length(shown_length)
+        self._move_schedulers()
+        self.end_batches()
+
+    def _end_shared_code(self) -> None:
+        for call in self.engine.around_batches:
+            call(self._sweep * self.length.work, (self._sweep + 1) * self.length.work)
+
+    def _end_unfinished_iteration(self) -> bool:
+        """Return True if it has left no batch. Take a `break` in the last epoch for this worker's end, or refuse it."""
         self._end_open_pass()
-        # A script's `max_steps` may lie just after the last epoch's start, where some workers' numbers are already.
-        is_last = self._is_last_sweep or self._step_at(self._position) >= self._step_at(self.length.numbers[-1])
+        if self._count and not self._has_batch():
+            self._stops_by_itself = True
+            self._end_batches()
+            return True
+        is_last = self._epoch == self.length.numbers[-1]
         if not (self.engine.has_called_finish or (is_last and self.passes.has_ever_stepped)):
             raise ScriptError(
                 f"Epoch {self._epoch} ended before the end of the shared loader, so its other rows would be left out. "
                 "Iterate over what learner.share has returned, without `break`, or use learner.steps."
             )
         self._break()
+        return False
 
     @property
     def _last_sweep(self) -> int:
-        return math.ceil((self.engine.record.budget.amount + work_undone(self.engine)) / self.length.work) - 1
+        return math.ceil(self.engine.record.budget.amount / self.length.work) - 1
 
     @property
     def _is_last_sweep(self) -> bool:
         return self._sweep >= self._last_sweep
 
     @property
-    def _sweep_min(self) -> int:
-        done = self.engine.view.work_done + work_undone(self.engine)
-        return min(self._last_sweep, math.floor(done / self.length.work - LAG_MAX))
-
-    def _await_batch(self, *, may_go_on: bool) -> bool:
-        """Return whether this sweep, or with `may_go_on` a later one, has a batch. Leave the run if it is over."""
-        rows = self._rows
-        while self.needs_work():
-            self._is_making_up &= self._is_last_sweep
-            if self._sweep >= self._sweep_min and rows.has_batch(None if self._is_making_up else self._sweep):
-                return True
-            later: int | None = self._sweep_min
-            if self._sweep >= self._sweep_min:
-                if work := rows.drop_rest():
-                    self.add_work(work)
-                later = None if self._is_last_sweep else rows.later_sweep(self._sweep)
-            if later is None and self.idle() and rows.is_read(self._last_sweep):  # only lost work is left
-                later, self._is_making_up = self._last_sweep, True
-                if later <= self._sweep:
-                    continue
-            if later is not None:
-                if not may_go_on:
-                    return False
-                self._sweep = min(later, self._last_sweep)
-        return False
+    def _is_rolled_back(self) -> bool:
+        return self._num_rollbacks != len(self.engine.record.rollbacks)
 
     # --------------------------------------------------------------------------------------------------------- batches
 
-    def batches(self) -> Iterator[Any]:
-        """Yield one iteration of the shared loader."""
+    def batches(self, loader: ScriptLoader) -> Iterator[Load]:
+        """Yield one iteration of a shared loader. Of several, the first that is asked for a batch begins its pass."""
         if self.is_in_last_pass:
             self._move_schedulers()
-            yield from islice(self._loader.original, 1)
+            yield next(own_loads(loader))
+            self._show_length(1)
             self.end_batches()
         elif self._has_batches:
-            yield from self._train_batches()
+            if not self._count:
+                self._end_shared_code()
+                self._rows.begin(self._sweep)
+            ordinal = self._count - (self._is_pass_open and not self.passes.has_stepped)  # which it has only looked at
+            while ordinal < self._count or self._next_pass():
+                yield partial(self._load, loader, ordinal)
+                ordinal += 1
         else:
-            for batch in self._loader.original:
-                yield batch
+            loader.shown_length = 0
+            for load in own_loads(loader):
+                yield load
                 if self.passes.has_stepped and not self.is_over:
-                    raise ScriptError("The script trains on the shared loader twice in an epoch. Use more epochs.")
+                    raise ScriptError(
+                        "The script trains on shared loaders twice in an epoch. Use more epochs, zip the loaders, or "
+                        "join their rows in a ConcatDataset."
+                    )
 
-    def _train_batches(self) -> Iterator[Any]:
-        if self._is_pass_open:  # the script has left an earlier iteration
-            self._end_open_pass()
-            self._has_batches = self._await_batch(may_go_on=False)
-        else:
-            self._end_shared_code()
-        while self._has_batches:
-            for batch in self._rows.batches():
-                self._begin()
-                yield batch
-                self._end()
-                if self.engine.view.budget_reached or self.engine.stop_requested or self._sweep < self._sweep_min:
-                    break
-            self._has_batches = self._await_batch(may_go_on=False)
+    def _load(self, loader: ScriptLoader, ordinal: int) -> Any:
+        try:
+            return self._rows.load(loader, ordinal)
+        except Exception:
+            if self._is_pass_open:  # the script may pass over this batch
+                self._is_pass_open = False
+                self.add_work(self._batch.work)
+            raise
+
+    def _next_pass(self) -> bool:
+        """End the present pass, and begin the next if this worker has another batch in the epoch."""
+        self._end_open_pass()
+        if not self._has_batches:
+            return False
+        if not self._await_batch():
+            self._end_batches()
+            return False
+        before, self._batch, passes = self._batch, self._rows.take(self._count), self.passes
+        self._count, self._is_pass_open = self._count + 1, True
+        if self._is_enumerated:
+            passes.is_cut |= self._batch.position != (before.position + 1) % self._num_batches and bool(
+                self._batch.position
+            )
+        elif passes.accumulation > 1 and not (passes.knows_accumulation and self._count % passes.accumulation == 0):
+            is_last = not self._has_batch()  # so that `i + 1 == len(loader)` steps on the gradients that are left
+            passes.is_cut |= is_last
+            self._show_length(self._count * is_last)
+        self._move_schedulers()
+        return True
+
+    def _has_batch(self) -> bool:
+        self._rows.sweep_max = math.inf if self._is_last_sweep else self._sweep
+        return not self._is_rolled_back and self._rows.has_batch(self._count)
+
+    def _await_batch(self) -> bool:
+        """Return whether this epoch has another batch. Only the last one waits, for lost work or the final weights."""
+        while not self._count or self.needs_work():
+            if self._has_batch():
+                self._show_length(0)
+                return True
+            if self._is_rolled_back or not (self._is_last_sweep and self._count):
+                break
+            self._finish_rows()
+            self.await_numbers()
+        return False
+
+    def _finish_rows(self) -> None:
+        if not (self.is_over or self._is_rolled_back) and (work := self._rows.finish()):
+            self.add_work(work)
+
+    def _end_batches(self) -> None:
+        self._has_batches = False
+        self._finish_rows()
+        self.passes.is_cut |= self.passes.num_unstepped > 0
+        self._show_length(self._count)
         if self.holds_final:
             self.keep_final_weights()
         self.end_batches()
 
-    def _begin(self) -> None:
-        if self._credit >= self._pass_credit - ROUNDING:
-            taken = self.numbers.take(self.passes.accumulation)
-            self._taken, self._credit = self._taken if taken is None else taken, self._credit - self._pass_credit
-        self._is_pass_open = True
-        self._move_schedulers()
-
-    def _end(self) -> None:
-        self._is_pass_open = False
-        work = self._rows.finish_batch()
-        self._credit += work
-        self.end_pass(self._taken, work)
-
     def _end_open_pass(self) -> None:
-        if self._is_pass_open and self.passes.has_stepped:
-            self._end()
-        elif self._is_pass_open:  # the script has only looked at the batch
-            self._is_pass_open, self._credit = False, self._credit + self._pass_credit
+        if self._is_pass_open:
+            self._is_pass_open = False
+            self.end_pass(round(self._batch.done), self._batch.work)
+
+    def _show_length(self, length: int) -> None:
+        for loader in self._loader.group:
+            loader.shown_length = length
+
+    def index_in_epoch(self, own: int) -> int:
+        """See `Learner.enumerate`. `own` is the index that Python's would give."""
+        if not (self._is_pass_open and torch.is_grad_enabled()):
+            return own
+        self._is_enumerated = True
+        self._show_length(0)
+        return self._batch.position
 
     # --------------------------------------------------------------------------------------------------------- numbers
 
@@ -208,7 +272,7 @@ class EpochLoop(RunLoop):
     @property
     def _position(self) -> float:
         """The present pass, in epochs since 0."""
-        return self.length.numbers.start + self.length.position(self.engine.record, self._taken / self._scale)
+        return self.length.numbers.start + self.length.position(self.engine.record, self._batch.done)
 
     def _step_at(self, epochs: float) -> int:
         epoch, batch = divmod(math.floor(epochs * self._num_batches + ROUNDING), self._num_batches)
@@ -222,4 +286,6 @@ class EpochLoop(RunLoop):
         position = self.length.numbers.stop - 1 / self._num_batches if self.is_over else self._position
         missed = self._epoch - first - self._num_epochs_run
         from_one = self._epoch if self._origin else None
-        self.begin_pass(Place(self._step_at(position), self._step_at(first), position, missed, self.unit, from_one))
+        batch = None if self._is_enumerated else (self._count - 1, self._batch.position, len(self._loader.original))
+        step, first_step = self._step_at(position), self._step_at(first)
+        self.begin_pass(Place(step, first_step, position, missed, self.unit, from_one, batch))

@@ -34,6 +34,8 @@ class Passes:
         """Whether an optimizer has stepped in the present pass."""
         self.num_unstepped = 0
         """Passes since the last one with an optimizer step."""
+        self.has_ever_stepped = self.is_cut = False
+        """The second says that these passes are no whole accumulation, as at the end of a worker's epoch."""
         self._recent: deque[int] = deque(maxlen=RECENT_STEPS)
         self._accumulation = self._stated = stated
 
@@ -43,8 +45,8 @@ class Passes:
         return self._accumulation or min(1 + self.num_unstepped, FIRST_ACCUMULATION_MAX)
 
     @property
-    def has_ever_stepped(self) -> bool:
-        return bool(self._recent)
+    def knows_accumulation(self) -> bool:
+        return bool(self._stated or self._recent)
 
     @property
     def is_overdue(self) -> bool:
@@ -72,8 +74,12 @@ class Passes:
         has_stepped, self.has_stepped = self.has_stepped or self.are_steps_hidden, False
         self.num_unstepped += 1
         if has_stepped:
-            self._recent.append(self.num_unstepped)
-            self._accumulation, self.num_unstepped = self._stated or median_low(self._recent), 0
+            if not self.is_cut:
+                self._recent.append(self.num_unstepped)
+            self._accumulation = self._stated or median_low(
+                self._recent or [max(self._accumulation, self.num_unstepped)]
+            )
+            self.num_unstepped, self.is_cut, self.has_ever_stepped = 0, False, True
         return has_stepped
 
     def close(self) -> None:

@@ -46,9 +46,10 @@ class RunLoop(ABC):
         script: The driver of a worker that has not started.
         length: The script's range.
         settings: Further task settings of a new run.
+        refusal: Why this script may not start a run.
     """
 
-    def __init__(self, script: ScriptDriver, length: Length, settings: Mapping[str, Scalar]) -> None:
+    def __init__(self, script: ScriptDriver, length: Length, settings: Mapping[str, Scalar], refusal: str = "") -> None:
         engine, options = script.engine, script.engine.options
         self.engine, self.own_numbers = engine, length.numbers
         self.is_over = self.holds_final = self.is_in_last_pass = False
@@ -67,8 +68,8 @@ class RunLoop(ABC):
         self._guards = ExitStack()
         new_run = replace(options.unsized_run, task_settings={**options.unsized_run.task_settings, **settings})
         options.new_run = length.for_new_run(new_run, None if options.new_run is None else options.new_run.budget)
-        if self.rates.is_hand_set and not options.new_run.refusal:
-            options.new_run = replace(options.new_run, refusal=counted_rate_refusal())
+        refusal = options.new_run.refusal or refusal or (counted_rate_refusal() if self.rates.is_hand_set else "")
+        options.new_run = replace(options.new_run, refusal=refusal)
         script.start(has_passes=True)
         with engine.closing_on_error():
             self.length = length.in_run(engine.record)
@@ -229,6 +230,11 @@ class RunLoop(ABC):
         if (workload := engine.view.workload) is None or engine.view.budget_reached:
             return False
         return is_stalled or not (workload.num_training or workload.tokens_own or workload.tokens_peers)
+
+    def await_numbers(self) -> None:
+        """Wait a moment for a number to become free, and have those of lost work given out again."""
+        if self.idle() and self.engine.view.is_connected:
+            self.numbers.go_back()
 
     def last_pass(self) -> AbstractContextManager[None]:
         """Keep the final weights in the model for a block."""

@@ -1,4 +1,4 @@
-"""Look into the loader that a script shares, and copy it around other batches."""
+"""Look into the loader that a script shares, and copy its wrapper."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from isles.proto.errors import UsageError
 from isles.workers.learner.data.batch_rules import BatchRule
-from isles.workers.learner.data.loaders import with_batches
 from isles.workers.learner.data.own_samplers import UnknownSamplerError, is_from, rule_for
-from isles.workers.learner.loader_signals import shield_spawned_workers
+from isles.workers.learner.randomness.reshuffling import samplers_of
 
 
 class ScriptLoader:
@@ -19,6 +18,10 @@ class ScriptLoader:
 
     def __init__(self, original: Any) -> None:
         self.original = original
+        self.group = [self]
+        """In the first shared loader, all of them."""
+        self.shown_length = 0
+        """What `len` gives in place of the loader's length, if not 0."""
         held = [name for name, one in getattr(original, "__dict__", {}).items() if isinstance(one, DataLoader)]
         self._attribute = held[0] if len(held) == 1 else ""
         if not (self._attribute or isinstance(original, DataLoader)):
@@ -32,17 +35,16 @@ class ScriptLoader:
         """Whether the first rank loads the batches of all ranks."""
         batches: Any = self.base.batch_sampler
         num_parts = 1
-        if is_from("accelerate", "BatchSamplerShard", batches):
+        if is_shard := is_from("accelerate", "BatchSamplerShard", batches):
             batches, num_parts = batches.batch_sampler, batches.num_processes if batches.split_batches else 1
         self._batches = batches
         self.is_sized = not self.is_stream and isinstance(self.base.sampler if batches is None else batches, Sized)
         self.batch_size: int = (getattr(batches, "batch_size", None) or 1) // num_parts
         """That of one rank, or 1 if the loader does not say."""
-        self.drops_last = bool(getattr(batches, "drop_last", False))
-
-    @property
-    def num_examples(self) -> int:
-        return len(cast(Sized, self.base.dataset))
+        self.num_replicas: int = max((getattr(one, "num_replicas", 1) for one in samplers_of(self.base)), default=1)
+        self._is_for_one_rank = is_shard or self.num_replicas > 1
+        self.is_prepared = hasattr(original, "base_dataloader")
+        """Whether the wrapper is Accelerate's."""
 
     @property
     def accumulation(self) -> int:
@@ -50,26 +52,33 @@ class ScriptLoader:
         num_steps: int = getattr(getattr(self.original, "gradient_state", None), "num_steps", 0)
         return num_steps if num_steps > 1 else 0
 
+    def num_dealt(self, num_ranks: int) -> int:
+        """Return how many of the loader's batches the ranks take at once, if each rank's loader has all rows."""
+        return num_ranks if self.reads_rows_once and not self._is_for_one_rank else 1
+
     def epoch_examples(self, num_ranks: int) -> int:
         """Return the examples in one epoch. A sampler of the script's may read more or fewer than the data set has."""
-        return self.num_examples if self.is_divisible else len(self.original) * self.batch_size * num_ranks
+        return (
+            len(cast(Sized, self.base.dataset))
+            if self.reads_rows_once
+            else len(self.original) * self.batch_size * num_ranks
+        )
 
     @property
     def is_divisible(self) -> bool:
-        """Whether the loader reads each row once, in plain batches, so that leased rows can replace its own."""
+        """Whether a copy of the loader can load some of its batches."""
         is_plain = type(self.base).__iter__ is DataLoader.__iter__ and self.base.in_order
-        if self.is_stream or self.is_dispatched or not is_plain:
+        return is_plain and self.is_sized and not self.is_dispatched
+
+    @property
+    def reads_rows_once(self) -> bool:
+        """Whether an epoch is known to have each row once, in plain batches."""
+        if not (self.is_divisible and isinstance(self.base.dataset, Sized)):
             return False
         try:
-            return type(rule_for(self._batches, self.num_examples)) is BatchRule
+            return type(rule_for(self._batches, len(self.base.dataset))) is BatchRule
         except UnknownSamplerError:
             return False
-
-    def with_batches(self, batches: Iterable[list[int]]) -> Iterable[Any]:
-        """Return a copy that loads these rows."""
-        base = with_batches(self.base, batches)
-        shield_spawned_workers(base)
-        return self.around(base)
 
     def around(self, base: DataLoader[Any]) -> Iterable[Any]:
         """Return a copy of the wrapper around another loader, or that loader if there is no wrapper."""

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import repeat
 from typing import Any
 
 import torch
 
+from isles.proto.errors import UsageError
 from isles.workers.learner.loop.script_loader import ScriptLoader
+
+type Load = Callable[[], Any]
+"""Returns the next batch. The loops yield these, since an error in a batch would end a generator of batches."""
+
+
+class BatchesEndedError(StopIteration, UsageError):
+    """Ends an iteration as StopIteration does, and tells a script that does not expect the end what to write."""
 
 
 class SharedLoader:
     """Yields this worker's batches while its loop trains, and otherwise the script's own, as under `no_grad`.
 
-    Its length and attributes are those of the script's loader.
+    Its attributes are those of the script's loader.
     """
 
     script_loader: ScriptLoader
@@ -23,22 +33,48 @@ class SharedLoader:
         vars(self).update(script_loader=loader, _find_loop=find_loop)
 
     def __len__(self) -> int:
-        return len(self.script_loader.original)
+        return (torch.is_grad_enabled() and self.script_loader.shown_length) or len(self.script_loader.original)
 
     def __iter__(self) -> Iterator[Any]:
+        return _Batches(self._loads(), self)
+
+    def _loads(self) -> Iterator[Load]:
+        loader = self.script_loader
         if not torch.is_grad_enabled():
-            yield from self.script_loader.original
-            return
+            loader.shown_length = 0
+            yield from own_loads(loader)
         if self._find_loop() is None:
-            for batch in self.script_loader.original:
-                yield batch
+            for load in own_loads(loader):
+                yield load
                 if self._find_loop() is not None:  # the script has loaded its first batch before the loop
                     break
-        if (loop := self._find_loop()) is not None:
-            yield from loop.batches()
+        yield from self._find_loop().batches(loader)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "script_loader").original, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self.script_loader.original, name, value)
+
+
+class _Batches(Iterator[Any]):
+    def __init__(self, loads: Iterator[Load], loader: SharedLoader) -> None:
+        self._loads, self._loader = loads, loader
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __next__(self) -> Any:
+        try:
+            return next(self._loads)()
+        except StopIteration:
+            self._loads = iter(())
+            raise BatchesEndedError(
+                "The shared loader has no more batches for this worker, which gets only some of an epoch's. Write "
+                "`for batch in loader`, in place of a loop over its length that calls `next`."
+            ) from None
+
+
+def own_loads(loader: ScriptLoader) -> Iterator[Load]:
+    """Return the loads of one iteration of the script's loader. The one after its last batch raises StopIteration."""
+    return repeat(partial(next, iter(loader.original)))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Iterator
+from itertools import count
 
 from isles.workers.learner.loop.length import Length
 from isles.workers.learner.loop.run_loop import RunLoop, describe_site
 from isles.workers.learner.loop.script_loader import ScriptLoader
-from isles.workers.learner.loop.step_rows import StepRows, step_rows, stream_settings
+from isles.workers.learner.loop.shared_loader import Load, own_loads
+from isles.workers.learner.loop.step_rows import StepRows, StreamRows, step_rows, stream_settings
 from isles.workers.learner.rates.called_schedulers import Place
 from isles.workers.learner.script import ScriptDriver
 
@@ -21,14 +22,16 @@ class StepLoop(RunLoop):
         if loader is not None:
             describe_site(engine, loader)
         super().__init__(script, Length("steps", numbers), stream_settings(engine, loader))
-        self._loader = loader
-        self._rows: StepRows | None = None
+        self._rows: dict[ScriptLoader, StepRows | StreamRows] = {}
         self._number = self.length.number_at(engine.record, engine.view.work_done)
         self._taken = 0
         self.count_in(stride=1)
         with engine.closing_on_error():
-            if loader is not None and not engine.view.is_finished and (rows := step_rows(engine, loader)) is not None:
-                self._rows = self.stepper = rows
+            if loader is not None and engine.has_shared_data and not engine.view.is_finished:
+                if loader.is_stream:
+                    self._rows[loader] = self.stepper = StreamRows(engine, loader)
+                else:
+                    self._rows |= step_rows(self, loader)
 
     @property
     def step_number(self) -> int:
@@ -40,10 +43,12 @@ class StepLoop(RunLoop):
         try:
             while self.needs_work():
                 if (taken := self.numbers.take(self.passes.accumulation)) is None:
-                    if self.idle() and engine.view.is_connected:
-                        self.numbers.go_back()
+                    self.await_numbers()
                     continue
                 self._taken = taken
+                for rows in self._rows.values():
+                    if isinstance(rows, StepRows):
+                        rows.begin_pass(taken)
                 self._begin(min(self.length.number_at(engine.record, taken), numbers.stop - 2))
                 yield self._number
                 self._end()
@@ -67,10 +72,14 @@ class StepLoop(RunLoop):
         if self.passes.has_stepped:
             self._end()
 
-    def batches(self) -> Iterator[Any]:
-        """Yield one iteration of the shared loader."""
-        assert self._loader is not None
-        if self._rows is None or self.is_over:
-            original: Iterable[Any] = self._loader.original
-            return iter(original)
-        return self._rows.batches(lambda: self.is_over)
+    def batches(self, loader: ScriptLoader) -> Iterator[Load]:
+        """Yield one iteration of a shared loader: as many batches as it has, and its own once the run is over."""
+        if (rows := self._rows.get(loader)) is not None:
+            rows.restart()
+            for _ in count() if loader.is_stream else range(len(loader.original)):
+                if self.is_over:
+                    break
+                yield rows.load
+            else:
+                return
+        yield from own_loads(loader)

@@ -7,11 +7,13 @@ warm-up needs exact numbers, and at the end, where the other workers would wait 
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
-from isles.proto.messages import AskSteps, Lane, StepsGranted, StepsUsed, Workload
-from isles.workers.learner.data.leased_batches import await_answer
+from isles.proto.messages import AHEAD_MAX, AskSteps, Lane, StepsGranted, StepsUsed, Workload
+from isles.workers.learner.data.answers import await_answer
 from isles.workers.learner.engine import Engine
 
 BLOCK_MIN: Final = 4
@@ -22,6 +24,8 @@ RUN_SHARE_MAX: Final = 1 / 50
 """Otherwise, all workers' blocks together span at most these shares of the work so far, and of the run."""
 REST_SHARE_MAX: Final = 1 / 4
 """They never span more than this share of the remaining work."""
+EPOCH_SHARE_MAX: Final = 1 / 2
+"""Nor more than this share of an epoch, unless they are short, so that each worker has batches in each epoch."""
 
 
 class StepNumbers:
@@ -45,7 +49,13 @@ class StepNumbers:
     ) -> None:
         self._engine, self._stride, self._scale = engine, stride, scale
         self._rate_share, self._on_peer_rate = rate_share, on_peer_rate
+        self.period = 0
+        """The numbers in an epoch, if they name its batches. The run's last number then trains too."""
+        self.num_taken = self.origin = 0
+        """The results of `take` so far, and the field of `StepsGranted`."""
         self._block = range(0)
+        self._ahead: deque[int] = deque()
+        """The numbers that `peek` has drawn from the blocks."""
         self._size, self._size_min = 0, BLOCK_MIN
         self._asked: AskSteps | None = None
         self._serial = self._last = 0
@@ -57,7 +67,7 @@ class StepNumbers:
     @property
     def end(self) -> int:
         """The end of the numbers that train. The run's last pass is not among them."""
-        return round(self._engine.record.budget.amount * self._scale) - self._stride
+        return round(self._engine.record.budget.amount * self._scale) - (0 if self.period else self._stride)
 
     @property
     def progress(self) -> float:
@@ -70,9 +80,29 @@ class StepNumbers:
         Args:
             accumulation: The passes in one optimizer step.
         """
+        if self.peek(0, accumulation) is None:
+            return None
+        self._last, self.num_taken = self._ahead.popleft(), self.num_taken + 1
+        self._report(accumulation)
+        return self._last
+
+    def peek(self, index: int, accumulation: int) -> int | None:
+        """Return what `take` will after `index` other numbers, unless a rollback comes between. It waits likewise."""
         if (num_rollbacks := len(self._engine.record.rollbacks)) != self._used.num_rollbacks:
             self._used, self._lane = StepsUsed(num_rollbacks=num_rollbacks), None
             self._block, self._is_answer_stale = range(0), True
+            self._ahead.clear()
+        while len(self._ahead) <= index:
+            if not self._await_numbers(accumulation):
+                return None
+            self._last = self._last if self.num_taken or self._ahead else self._block[0]
+            self._ahead.append(self._block[0])
+            self._used = self._used.changed(first=self._block[0] + self._stride, end=self._block.stop)
+            self._block = self._block[1:]
+            self._report(accumulation)
+        return self._ahead[index]
+
+    def _await_numbers(self, accumulation: int) -> bool:
         while not (self._block and self._block[0] < self.end):  # a lowered budget may end it early
             if self._asked is None:
                 self._ask(accumulation)
@@ -80,15 +110,17 @@ class StepNumbers:
                 self._begin_stripe()
             elif not self._adopt(granted):
                 continue
-            if not (self._block and self._block[0] < self.end):
-                return None
-        self._last, self._block = self._block[0], self._block[1:]
-        self._used = self._used.changed(last=self._last, first=self._last + self._stride, end=self._block.stop)
+            return bool(self._block) and self._block[0] < self.end
+        return True
+
+    def _report(self, accumulation: int) -> None:
+        """Tell the broker which numbers are unused, and ask for the next block in time."""
+        ahead = tuple((one, one + self._stride) for one in islice(self._ahead, AHEAD_MAX))
+        self._used = self._used.changed(last=self._last, ahead=ahead)
         if self._engine.is_leader:
             self._engine.parts.comm_thread.steps_used = self._used
-        if self._asked is None and len(self._block) <= self._size // 2:
+        if self._asked is None and self._used.end and len(self._block) <= self._size // 2:
             self._ask(accumulation)
-        return self._last
 
     def go_back(self) -> None:
         """Have the numbers of lost work given out again."""
@@ -120,11 +152,12 @@ class StepNumbers:
             serial=self._serial,
             count=self._size * self._stride,
             multiple=accumulation * self._stride,
-            done=done,
+            done=done - done % self._stride if self.period else done,
             lead_max=0 if is_exact else math.ceil(unmerged + in_blocks + RUN_SHARE_MAX * self.end),
             end=max(0, self.end),
             rate_share=self._rate_share(),
             used=self._used,
+            period=self.period,
         )
         self._is_answer_stale = self._goes_back = False
         engine.request_steps(self._asked)
@@ -134,7 +167,8 @@ class StepNumbers:
         engine, total = self._engine, self.end / self._stride
         own, run = engine.view.tokens - self._at_start[1], engine.view.work_done - self._at_start[0]
         own_share = min(1.0, own / run) if own and run > 0 else 1 / num_workers
-        near = own_share * min(DONE_SHARE_MAX * done, RUN_SHARE_MAX * total)
+        in_epoch = EPOCH_SHARE_MAX * self.period / self._stride or math.inf
+        near = own_share * min(DONE_SHARE_MAX * done, RUN_SHARE_MAX * total, in_epoch)
         size = min(max(2 * self._size, 2), max(self._size_min, near), BLOCK_MAX)
         return max(1, int(min(max(size, 2 * accumulation), own_share * REST_SHARE_MAX * (total - done))))
 
@@ -148,7 +182,10 @@ class StepNumbers:
         if answer() is None:
             if self._size >= self._size_min and engine.view.is_connected:
                 self._size_min = min(2 * self._size_min, BLOCK_MAX)
+            begun = engine.options.clock.now()
             await_answer(engine, lambda: answer() is None)
+            if engine.is_leader:
+                engine.parts.own_progress.count_idle(begun)
         return answer()
 
     def _adopt(self, granted: StepsGranted) -> bool:
@@ -158,7 +195,8 @@ class StepNumbers:
         if self._is_answer_stale:
             return False
         self._block, self._lane = range(granted.first, granted.end, self._stride), granted.lane
-        self._used = StepsUsed(serial=self._serial, num_rollbacks=self._used.num_rollbacks)
+        self._used = self._used.changed(serial=self._serial, first=0, end=0, lane=None, num_stripes=0)
+        self.origin = granted.origin
         if granted.peer_rate_share is not None and self._block:
             self._on_peer_rate(asked.rate_share, granted.peer_rate_share)
         return True

@@ -1,96 +1,126 @@
-"""The leased batches of a shared loader in `Learner.steps`. They go on from one epoch into the next, and are full."""
+"""The batches of a shared loader in `Learner.steps`. They go on from one epoch into the next. All is collective."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from fractions import Fraction
-from itertools import count
-from typing import Any
+import random
+from collections import deque
+from collections.abc import Iterator, Mapping
+from statistics import median_low
+from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
-from isles.workers.learner.data.batch_rules import BatchRule
 from isles.workers.learner.data.data_settings import check_same_data, data_settings
-from isles.workers.learner.data.leased_batches import LeasedBatches
 from isles.workers.learner.data.leased_stream import LeasedStream
-from isles.workers.learner.data.loaders import check_prefetching
 from isles.workers.learner.data.own_samplers import is_from
 from isles.workers.learner.data.script_stream import ScriptStream
 from isles.workers.learner.engine import Engine
+from isles.workers.learner.loop.batch_reader import BatchReader, divide
+from isles.workers.learner.loop.run_loop import RunLoop
 from isles.workers.learner.loop.script_loader import ScriptLoader
+from isles.workers.learner.rates.called_schedulers import RECENT_STEPS
+
+LEAD_MAX: Final = 4
+"""Steps that a script may read ahead, beyond its loader's prefetching. Further batches are drawn at random."""
+QUEUE_MAX: Final = 1 << 16
+"""Batches that are kept for a script that reads fewer than one in a step."""
 
 
 class StepRows:
-    """Counts a batch as trained on at the step after the script has received it."""
+    """Gives each step number the batches that one machine would read in that step, if all steps read equally many."""
 
-    def __init__(self, script: ScriptLoader, leased: LeasedBatches | LeasedStream, loader: Iterable[Any]) -> None:
-        self._script, self._leased, self._loader = script, leased, loader
-        self._reader: object = None
+    def __init__(self, loop: RunLoop, reader: BatchReader) -> None:
+        self._loop, self._reader = loop, reader
+        self._queue: deque[int] = deque()
+        """This worker's next batches, counted over all epochs."""
+        self._num_numbers = self._num_loaded = self._loaded_before = self._sweep = self._length = 0
+        self._recent: deque[int] = deque(maxlen=RECENT_STEPS)
+        """The batches that each of the last passes has read."""
+        self._per_pass, self._num_rollbacks = 1, len(loop.engine.record.rollbacks)
+        self._random = random.Random(loop.engine.view.data_seed)
 
-    def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
-        self._leased.step(tokens, metrics=metrics)
+    def begin_pass(self, number: int) -> None:
+        num_taken = self._loop.numbers.num_taken
+        if num_taken > 1:
+            self._recent.append(self._num_loaded - self._loaded_before)
+        self._loaded_before = self._num_loaded
+        present = max(1, median_low(self._recent or [1])), len(self._loop.engine.record.rollbacks)
+        if present != (self._per_pass, self._num_rollbacks):
+            (self._per_pass, self._num_rollbacks), self._num_numbers = present, num_taken - 1
+            self._queue.clear()
+            self.restart()
+        if self._num_numbers < num_taken:
+            self._add(number)
 
-    def batches(self, is_over: Callable[[], bool]) -> Iterator[Any]:
-        """Yield as many batches as the script's loader has. They come from that loader once the run `is_over`."""
-        batches: Iterator[Any] = iter(())
-        for _ in count() if self._script.is_stream else range(len(self._script.original)):
-            if is_over():
-                yield from self._script.original
-                return
-            self._prepare()
-            if self._reader is not batches:  # this is the first batch, or another iteration has come between
-                self._leased.rewind()
-                batches = self._reader = iter(self._loader)
-            batch = next(batches)
-            self._deliver()
-            yield batch
+    def restart(self) -> None:
+        """Look at the script's loader anew for the next batch."""
+        self._length = 0
 
-    def _prepare(self) -> None:
-        pass
+    def load(self) -> Any:
+        length = self._length or self._reader.num_batches
+        sweep = self._index(0) // length
+        if (sweep, length) != (self._sweep, self._length):
+            self._sweep, self._length = sweep, length
+            self._reader.begin(sweep, sets_epoch=True)
+        try:
+            return self._reader.load(self._num_loaded, self._place)
+        finally:
+            self._num_loaded += 1
+            self._queue.popleft()
 
-    def _deliver(self) -> None:
-        assert isinstance(self._leased, LeasedBatches)
-        self._leased.deliver()
+    def _place(self, ordinal: int) -> tuple[int, int] | None:
+        place = divmod(self._index(ordinal - self._num_loaded), self._length)
+        return place if place[0] == self._sweep else None
+
+    def _index(self, offset: int) -> int:
+        loop, reader = self._loop, self._reader
+        while len(self._queue) <= offset:
+            lead = self._num_numbers - loop.numbers.num_taken
+            is_near = lead <= reader.num_prefetched + LEAD_MAX
+            if is_near and (number := loop.numbers.peek(lead, loop.passes.accumulation)) is not None:
+                self._add(number)
+            else:
+                self._queue.append(self._sweep * reader.num_batches + self._random.randrange(reader.num_batches))
+        return self._queue[offset]
+
+    def _add(self, number: int) -> None:
+        self._num_numbers += 1
+        repeated = self._loop.numbers.origin * self._per_pass % self._reader.num_batches
+        first = max(0, number * self._per_pass - repeated)
+        if len(self._queue) < QUEUE_MAX:
+            self._queue += range(first, first + self._per_pass)
 
 
-class _StreamRows(StepRows):
+def step_rows(loop: RunLoop, first: ScriptLoader) -> dict[ScriptLoader, StepRows]:
+    """Divide the shared loaders. The result is empty if each worker keeps its own batches."""
+    return {loader: StepRows(loop, reader) for loader, reader in divide(loop.engine, first).items()}
+
+
+class StreamRows:
+    """The leased files of a stream. A batch counts as trained on at the step after the script has received it."""
+
     def __init__(self, engine: Engine, script: ScriptLoader) -> None:
         data = _describe_stream(engine, script)
         check_same_data(data, engine.record)
         self._stream = LeasedStream(engine, data.divided.files(is_legacy=False))
         self._batch_examples = data.batch_size * data.num_ranks
-        super().__init__(script, self._stream, script.around(data.leased_loader(self._stream, engine.data_rank)))
+        self._loader = script.around(data.leased_loader(self._stream, engine.data_rank))
+        self._batches: Iterator[Any] | None = None
 
-    def _prepare(self) -> None:
+    def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
+        self._stream.step(tokens, metrics=metrics)
+
+    def restart(self) -> None:
+        self._batches = None
+
+    def load(self) -> Any:
         self._stream.read_ahead(self._stream.num_delivered + 2 * self._batch_examples)  # a wrapper loads one ahead
-
-    def _deliver(self) -> None:
+        if self._batches is None:
+            self._stream.rewind()
+            self._batches = iter(self._loader)
+        batch = next(self._batches)
         self._stream.deliver(self._batch_examples)
-
-
-class _Draws:
-    """An endless batch sampler."""
-
-    def __init__(self, leased: LeasedBatches, batch_size: int) -> None:
-        self._leased, self.batch_size = leased, batch_size
-
-    def __iter__(self) -> Iterator[list[int]]:
-        return iter(lambda: self._leased.draw(self.batch_size), None)
-
-
-def step_rows(engine: Engine, script: ScriptLoader) -> StepRows | None:
-    """Divide the loader's rows. Return None if each worker keeps its own batches. Collective."""
-    if not engine.has_shared_data:
-        return None
-    if script.is_stream:
-        return _StreamRows(engine, script)
-    if not script.is_divisible:
-        return None
-    check_prefetching(engine, script.base, script.batch_size)
-    leased = LeasedBatches(engine, script.num_examples, BatchRule(), example_tokens=Fraction(0))
-    leased.compare_data(script.base)
-    size = min(script.batch_size, -(-script.num_examples // engine.data_world_size))
-    return StepRows(script, leased, script.with_batches(_Draws(leased, size)))
+        return batch
 
 
 def stream_settings(engine: Engine, script: ScriptLoader | None) -> dict[str, Scalar]:
@@ -101,7 +131,7 @@ def stream_settings(engine: Engine, script: ScriptLoader | None) -> dict[str, Sc
 
 def _describe_stream(engine: Engine, script: ScriptLoader) -> ScriptStream:
     dataset, num_ranks = script.base.dataset, engine.data_world_size
-    is_split = num_ranks > 1 and hasattr(script.original, "base_dataloader") and not script.is_dispatched
+    is_split = num_ranks > 1 and script.is_prepared and not script.is_dispatched
     if not is_from("datasets", "IterableDataset", dataset) or is_split or script.base.batch_size is None:
         raise UsageError(
             f"learner.share cannot divide this {type(dataset).__name__}. It needs a whole IterableDataset of the "

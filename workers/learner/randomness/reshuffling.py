@@ -6,12 +6,16 @@ import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import Any
+from typing import Any, Final
+from weakref import WeakSet
 
 import torch
 from torch.utils.data import BatchSampler, SequentialSampler
 
 from isles.workers.learner.seeding import DATA_SEEDS
+
+DIVIDED: Final = WeakSet[Any]()
+"""The loaders whose batches the workers divide. All workers need the same order of those."""
 
 
 def reshuffle(loader: Any, seed: int, num_ranks: int, shifted: set[int] | None = None) -> bool:
@@ -21,10 +25,10 @@ def reshuffle(loader: Any, seed: int, num_ranks: int, shifted: set[int] | None =
     `shifted` collects the sums. Pass the same set before each pass, to change only what the script has seeded anew.
     """
     shifted = set() if shifted is None else shifted
-    samplers = list({id(one): one for one in _samplers(loader)}.values())
+    samplers = list({id(one): one for one in samplers_of(loader)}.values())
     if any(hasattr(one, "sample_rate") for one in samplers):
         return True  # Poisson sampling has no order, and Opacus's guarantee rests on its generator
-    if any(getattr(one, "num_replicas", 1) > num_ranks for one in samplers):
+    if any(one is loader for one in DIVIDED) or any(getattr(one, "num_replicas", 1) > num_ranks for one in samplers):
         return False  # the common seed divides the data among learners
     shares_order = hasattr(loader, "base_dataloader")  # Accelerate deals out the batches of one order to the ranks
     reseeded = [one for one in samplers if getattr(one, "shuffle", True) and _reseed(one, seed, shifted, shares_order)]
@@ -35,7 +39,7 @@ def reshuffle(loader: Any, seed: int, num_ranks: int, shifted: set[int] | None =
 
 def resume_order(loader: Any, num_batches: int) -> bool:
     """Let a loader that does not shuffle begin each pass after the batches of earlier starts. Return whether it can."""
-    for batches in (one for one in _samplers(loader) if type(one) is BatchSampler):
+    for batches in (one for one in samplers_of(loader) if type(one) is BatchSampler):
         rows = batches.sampler.sampler if isinstance(batches.sampler, _Rotated) else batches.sampler
         if type(rows) is SequentialSampler:
             batches.sampler = _Rotated(rows, num_batches % len(batches) * batches.batch_size)
@@ -64,12 +68,13 @@ def warn_of_fixed_order() -> None:
     )
 
 
-def _samplers(owner: Any) -> Iterator[Any]:
+def samplers_of(owner: Any) -> Iterator[Any]:
+    """Yield the samplers of a loader, and those inside them."""
     direct = (getattr(owner, name, None) for name in ("batch_sampler", "sampler"))
     for sampler in (*direct, *getattr(owner, "batch_samplers", ())):
         if sampler is not None and sampler is not owner:
             yield sampler
-            yield from _samplers(sampler)
+            yield from samplers_of(sampler)
 
 
 def _shift(own: int, seed: int, shifted: set[int]) -> int:

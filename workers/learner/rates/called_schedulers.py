@@ -32,6 +32,8 @@ class Place:
     """Changes whenever the numbers may go back for good."""
     epoch_from_one: int | None = None
     """The script's epoch, if it counts them from 1."""
+    batch: tuple[int, int, int] | None = None
+    """The index of the batch among this worker's of the epoch, its index among all, and the loader's length."""
 
 
 class CalledScheduler:
@@ -57,6 +59,9 @@ class CalledScheduler:
         self._epoch_shift = 0
         """1 if that is `epoch - 1 + i / len(loader)`."""
         self._unit: object = None
+        self._argument: object = None
+        self._counts_batches = False
+        """Whether the script's argument has grown by 1 from a batch to the next."""
 
     @property
     def is_behind(self) -> bool:
@@ -109,13 +114,22 @@ class CalledScheduler:
             self._is_fractional = self._is_in_pass and place.epoch is not None and isinstance(epoch, float)
             if self._is_fractional:
                 self._epoch_shift = int(place.epoch_from_one is not None and epoch < place.epoch_from_one)
-            self._driven.step_to(self._fractional_epoch if self._is_fractional else epoch)
+            self._driven.step_to(self._fractional_epoch if self._is_fractional else self._with_others(epoch))
             return
         if self._is_in_pass:
             self._step_calls += 1
         else:
             self._epoch_calls += 1
         self._advance()
+
+    def _with_others(self, argument: Any) -> Any:
+        """Add the other workers' batches to an argument such as `epoch * len(loader) + i`."""
+        if self._place.batch is None or not self._is_in_pass:
+            return argument
+        own, position, length = self._place.batch
+        self._counts_batches |= own > 0 and argument - 1 == self._argument
+        self._argument = argument
+        return argument + (position - own if self._counts_batches and (argument - own) % length <= 1 else 0)
 
     def _advance(self) -> None:
         place = self._place

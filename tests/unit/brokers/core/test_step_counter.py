@@ -51,6 +51,31 @@ def test_a_block_ends_with_a_whole_accumulation(worker, peer):
     assert [block(worker, 1), block(peer, 4, multiple=4)] == [range(1), range(1, 8)]
 
 
+def test_accumulations_count_from_the_start_of_each_epoch(worker):
+    blocks = [block(worker, 1, multiple=4, period=10) for _ in range(4)]
+    assert blocks == [range(4), range(4, 8), range(8, 10), range(10, 14)]
+
+
+@pytest.mark.parametrize("has_left", [True, False])
+def test_the_numbers_in_a_loaders_queue_are_given_out_again(broker, worker, peer, has_left):
+    assert [block(worker, 4), block(peer, 2)] == [range(4), range(4, 6)]
+    worker.ask(request := ask(4))
+    worker.ask(Progress(steps_used=StepsUsed(serial=request.serial, last=2, first=7, end=10, ahead=((3, 4), (6, 7)))))
+    if has_left:
+        worker.ask(Leave())
+    else:
+        broker.client("worker", worker.id, "d1" * 8).join()
+    assert [block(peer, 4) for _ in range(2)] == [range(2 + has_left, 4), range(6, 10)]
+
+
+@pytest.mark.parametrize(("given", "origin"), [(44, 44), (53, 49)])
+def test_a_run_of_release_0_14_goes_on_within_its_unfinished_epoch(broker, worker, given, origin):
+    with broker.index.transaction():
+        broker.index.put_value(STEP_COUNTER, b'{"next":%d,"returned":[[4,10]]}' % given)
+    first, second = (worker.ask(ask(1, done=42, period=10)) for _ in range(2))
+    assert (first.first, first.origin, second.first, second.origin) == (origin, origin, origin + 1, origin)
+
+
 def test_the_numbers_run_out_at_the_end(worker, peer):
     assert block(worker, 8, end=5) == range(5)
     assert not block(peer, 8, end=5)

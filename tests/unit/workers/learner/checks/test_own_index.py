@@ -1,0 +1,41 @@
+"""A rate or a save by this worker's index in a shared epoch is found before the run starts."""
+
+import ast
+
+import pytest
+
+from isles.workers.learner.checks.own_index import indexed_rate_lines, last_batch_save_lines
+
+SCRIPT = """def adjust(optimizer, position):
+    optimizer.param_groups[0]['lr'] = 1 - position
+loader = learner.share(loader)
+last = len(loader) - 1
+for epoch in learner.epochs(8):
+    for i, batch in {batches}:
+        position = epoch + i / len(loader)
+        {line}
+"""
+SAVE = "torch.save(model.state_dict(), 'last.pt')"
+
+
+@pytest.mark.parametrize(
+    ("line", "found"),
+    [
+        ("optimizer.param_groups[0]['lr'] = 1 - position / 8", ([8], [])),
+        ("adjust(optimizer, position)", ([8], [])),
+        ("adjust(optimizer, epoch)", ([], [])),
+        ("if i % 4 == 0: adjust(optimizer, learner.step_number)", ([], [])),
+        ("scheduler.step(position)", ([], [])),
+        (f"if i + 1 == len(loader): {SAVE}", ([], [8])),
+        (f"if i % 100 == 0 or i == last: {SAVE}", ([], [8])),
+        (f"if (epoch * len(loader) + i) % 100 == 0: {SAVE}", ([], [])),
+        ("if i == last: optimizer.step()", ([], [])),
+    ],
+)
+def test_only_what_follows_the_workers_own_index_is_found(line, found):
+    def find(batches):
+        tree = ast.parse(SCRIPT.format(batches=batches, line=line))
+        return indexed_rate_lines(tree), last_batch_save_lines(tree)
+
+    assert find("enumerate(tqdm(loader))") == found
+    assert find("learner.enumerate(loader)") == find("enumerate(other)") == ([], [])

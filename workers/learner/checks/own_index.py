@@ -1,0 +1,68 @@
+"""Find a rate or a save that follows `enumerate(loader)`, which counts only this worker's batches of a shared epoch."""
+
+import ast
+from collections.abc import Iterator
+
+from isles.workers.learner.checks.counted_rate import rate_writes
+from isles.workers.learner.checks.rate_watch import INDEX_REMEDY
+from isles.workers.learner.checks.user_code import find_line
+
+
+def own_index_refusal(*, checks_rate: bool) -> str:
+    """Return why the script may not start a run, or an empty string."""
+    if checks_rate and (line := find_line(indexed_rate_lines)):
+        return f"{line} sets the learning rate by an index that counts only this worker's batches. {INDEX_REMEDY}"
+    return (line := find_line(last_batch_save_lines)) and (
+        f"{line} saves at the loader's last batch, but the index counts only this worker's batches, and may never "
+        "get there. Save after the loop over the batches, where the last epoch has the run's final weights."
+    )
+
+
+def indexed_rate_lines(tree: ast.AST) -> list[int]:
+    setters = {one.name for one in ast.walk(tree) if isinstance(one, ast.FunctionDef) and rate_writes([*ast.walk(one)])}
+    lines = []
+    for loop, indices, _ in _enumerations(tree):
+        nodes = list(ast.walk(loop))
+        calls = [one for one in nodes if isinstance(one, ast.Call) and _callee(one) in setters]
+        lines += [one.lineno for one in (*(one.value for one in rate_writes(nodes)), *calls) if _parts(one) & indices]
+    return lines
+
+
+def last_batch_save_lines(tree: ast.AST) -> list[int]:
+    return [
+        branch.lineno
+        for loop, indices, lengths in _enumerations(tree)
+        for branch in ast.walk(loop)
+        if isinstance(branch, ast.If) and any(_callee(one) == "state_dict" for one in ast.walk(branch))
+        for test in ast.walk(branch.test)
+        if isinstance(test, ast.Compare) and isinstance(test.ops[0], ast.Eq | ast.GtE)
+        if _parts(test) & indices and _parts(test) & lengths and "%" not in ast.unparse(test)
+    ]
+
+
+def _enumerations(tree: ast.AST) -> Iterator[tuple[ast.For, set[str], set[str]]]:
+    """Yield each such loop, with the expressions that follow from its index, and those from the loader's length."""
+    nodes = list(ast.walk(tree))
+    shares = [one for one in nodes if isinstance(one, ast.Assign) and _callee(one.value) == "share"]
+    loaders = {ast.unparse(one.targets[0]) for one in shares}
+    for loop in nodes:
+        match loop:
+            case ast.For(target=ast.Tuple([index, _]), iter=ast.Call(ast.Name("enumerate"))):
+                if _parts(loop.iter) & loaders:
+                    lengths = _derived(tree, {f"len({one})" for one in loaders})
+                    yield loop, _derived(loop, {ast.unparse(index)}), lengths
+
+
+def _derived(scope: ast.AST, known: set[str]) -> set[str]:
+    for node in sorted((one for one in ast.walk(scope) if isinstance(one, ast.Assign)), key=lambda one: one.lineno):
+        if _parts(node.value) & known:
+            known |= set(map(ast.unparse, node.targets))
+    return known
+
+
+def _parts(node: ast.AST) -> set[str]:
+    return {ast.unparse(one) for one in ast.walk(node) if isinstance(one, ast.expr)}
+
+
+def _callee(node: ast.AST) -> str:
+    return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
