@@ -67,11 +67,12 @@ class StepCounter:
         if num_rollbacks != counter.num_rollbacks:
             counter.next, counter.returned, counter.holders, counter.num_rollbacks = ask.done, [], {}, num_rollbacks
         if counter.origin is None:
+            counter.origin = FreeNumbers(counter.returned, counter.next).num_given
             if ask.period:  # what is left of the unfinished epoch's numbers must cover all of its batches
-                start, left = ask.done - ask.done % ask.period, ask.period - 1
-                given = min(max(0, counter.next - start), left)
-                counter.next, counter.returned, counter.holders = start + given - given % ask.multiple, [], {}
-            counter.origin = counter.next
+                start = ask.done - ask.done % ask.period
+                given = min(max(0, counter.origin - start), ask.period - 1)
+                counter.next = counter.origin = start + given - given % ask.multiple
+                counter.returned, counter.holders = [], {}
         free, is_exact = FreeNumbers(counter.returned, counter.next), not ask.lead_max
         used = ask.used if ask.used.num_rollbacks == num_rollbacks else StepsUsed(num_rollbacks=num_rollbacks)
         if session.id in counter.holders and counter.holders[session.id].incarnation == session.incarnation:

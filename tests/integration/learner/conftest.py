@@ -253,6 +253,12 @@ def make_cluster(tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
 
 
 @pytest.fixture
+def no_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy machine from looking like an outage, after which some batches come in a later epoch."""
+    monkeypatch.setattr("isles.brokers.core.step_counter.SILENT_HEARTBEATS", 10**6)
+
+
+@pytest.fixture
 def loop_cluster(make_cluster: Callable[..., Cluster]) -> Iterator[Cluster]:
     """A cluster that closes its `learners`, which stay connected after a loop in order to validate."""
     cluster = make_cluster()

@@ -14,7 +14,7 @@ from isles.proto.messages import Finish, RaiseBudget
 from support.loop_scripts import Script, are_equal, loader, together
 from support.wait import until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("no_silence")]
 
 
 def train(script, data, num_epochs, meet=lambda: None):

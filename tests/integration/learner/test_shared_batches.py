@@ -16,7 +16,11 @@ from isles.workers.learner.loop import batch_reader
 from support.loop_scripts import Script, are_equal, loader, together
 from support.wait import WAIT_SECONDS
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("no_silence"),
+    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded"),
+]
 
 
 def rows_of(size):

@@ -19,13 +19,21 @@ def own_index_refusal(*, checks_rate: bool) -> str:
 
 
 def indexed_rate_lines(tree: ast.AST) -> list[int]:
-    setters = {one.name for one in ast.walk(tree) if isinstance(one, ast.FunctionDef) and rate_writes([*ast.walk(one)])}
+    functions = {one.name: one for one in ast.walk(tree) if isinstance(one, ast.FunctionDef)}
     lines = []
     for loop, indices, _ in _enumerations(tree):
-        nodes = list(ast.walk(loop))
-        calls = [one for one in nodes if isinstance(one, ast.Call) and _callee(one) in setters]
-        lines += [one.lineno for one in (*(one.value for one in rate_writes(nodes)), *calls) if _parts(one) & indices]
+        lines += _rate_lines(loop, indices)
+        for call in ast.walk(loop):
+            if isinstance(call, ast.Call) and (function := functions.get(ast.unparse(call.func))):
+                given = [*zip((one.arg for one in function.args.args), call.args, strict=False)]
+                given += [(one.arg or "", one.value) for one in call.keywords]
+                lines += _rate_lines(function, {name for name, value in given if _parts(value) & indices})
     return lines
+
+
+def _rate_lines(scope: ast.AST, indices: set[str]) -> list[int]:
+    indices = _derived(scope, indices)
+    return [one.lineno for one in rate_writes(list(ast.walk(scope))) if _parts(one.value) & indices]
 
 
 def last_batch_save_lines(tree: ast.AST) -> list[int]:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler
 
 from isles.workers.learner.checks.paired_loader import PairedLoader
 from isles.workers.learner.data.data_comparison import DataComparison
@@ -38,7 +38,7 @@ class BatchReader:
     def __init__(self, engine: Engine, script: ScriptLoader, number: int) -> None:
         base = script.base
         check_prefetching(engine, base, script.batch_size)
-        DIVIDED.add(base)
+        DIVIDED[id(base)] = base
         self.num_prefetched = base.num_workers * (base.prefetch_factor or 0)
         self._script, self._seed = script, engine.record.seed
         self._sampler: Any = base.sampler if base.batch_sampler is None else base.batch_sampler
@@ -96,6 +96,7 @@ class BatchReader:
             if self._copy is None or not base.persistent_workers:
                 self._copy = with_batches(base, _Draws(self._draw, self._script.batch_size))
                 self._copy.generator = None  # it would give the loaders' processes of all workers the same seeds
+                DIVIDED[id(self._copy)] = self._copy
                 shield_spawned_workers(self._copy)
             self._batches = iter(self._script.around(self._copy))
         self._next = -1 if isinstance(self._batches, Generator) else ordinal + 1  # an error ends a generator
@@ -134,9 +135,13 @@ class BatchReader:
             for generator, own in self._generators.items():
                 states.callback(generator.set_state, generator.get_state())
                 generator.manual_seed(random.Random(f"{key} {own}").getrandbits(32))
-            random.seed(f"{key} {self._key}")
-            np.random.seed(random.getrandbits(32))
-            torch.default_generator.manual_seed(random.getrandbits(32))
+            seeds = random.Random(f"{key} {self._key}")
+            for sampler in samplers_of(self._script.base):
+                if isinstance(sampler, RandomSampler) and sampler.generator is None:  # another thread may use torch's
+                    states.callback(setattr, sampler, "generator", None)
+                    sampler.generator = torch.Generator().manual_seed(seeds.getrandbits(32))
+            for seed in (random.seed, np.random.seed, torch.default_generator.manual_seed):
+                seed(seeds.getrandbits(32))
             yield
 
 
@@ -152,7 +157,8 @@ class _Draws:
 
 def divide(engine: Engine, first: ScriptLoader) -> dict[ScriptLoader, BatchReader]:
     """Return a reader for each shared loader, or none if each worker must keep its own batches. Collective."""
-    if not all(one.is_divisible and one.num_replicas <= engine.data_world_size for one in first.group):
+    num_ranks = engine.data_world_size
+    if not all(one.is_divisible and len(one.base) and one.num_replicas <= num_ranks for one in first.group):
         return {}
     readers = {one: BatchReader(engine, one, number) for number, one in enumerate(first.group)}
     engine.options.checks.allow_equal_batches()

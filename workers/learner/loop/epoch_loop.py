@@ -47,7 +47,8 @@ class EpochLoop(RunLoop):
         self._num_batches = math.ceil(len(loader.original) / loader.num_dealt(num_ranks))
         describe_site(engine, loader)
         refusal = own_index_refusal(checks_rate=not script.rates.is_own)
-        super().__init__(script, Length("epochs", numbers, examples), {SLOTS: self._num_batches}, refusal)
+        settings = {} if engine.options.private_data else {SLOTS: self._num_batches}
+        super().__init__(script, Length("epochs", numbers, examples), settings, refusal)
         self._sweep, self._epoch, self._num_epochs_run = -1, numbers.start, 0
         self._batch, self._count = Batch(0, 0, engine.view.work_done, 0), 0
         """The present batch, and how many this worker has begun in the epoch."""
@@ -64,7 +65,9 @@ class EpochLoop(RunLoop):
             self.length = replace(self.length, work=examples)
             num_slots = int(engine.record.task_settings.get(SLOTS) or self._num_batches)
         else:
-            num_slots = self._num_batches = len(loader.original)
+            self._num_batches = len(loader.original)
+            num_parts = max(1, loader.num_replicas // num_ranks) if loader.reads_rows_once else 1  # of `examples`
+            num_slots = self._num_batches * num_parts
         stride = max(1, round(examples / num_slots))  # not the batch size: all sites need one scale
         self.count_in(stride, scale := stride * num_slots / examples)
         self._rows = (
@@ -217,17 +220,18 @@ class EpochLoop(RunLoop):
                 return True
             if self._is_rolled_back or not (self._is_last_sweep and self._count):
                 break
-            self._finish_rows()
+            self._drop_rest()
             self.await_numbers()
         return False
 
-    def _finish_rows(self) -> None:
-        if not (self.is_over or self._is_rolled_back) and (work := self._rows.finish()):
+    def _drop_rest(self) -> None:
+        if not (self.is_over or self._is_rolled_back) and (work := self._rows.drop_rest()):
             self.add_work(work)
 
     def _end_batches(self) -> None:
         self._has_batches = False
-        self._finish_rows()
+        self._rows.finish()
+        self._drop_rest()
         self.passes.is_cut |= self.passes.num_unstepped > 0
         self._show_length(self._count)
         if self.holds_final:

@@ -68,10 +68,12 @@ class DividedRows:
     def load(self, loader: ScriptLoader, ordinal: int) -> Any:
         return self._readers[loader].load(ordinal, self._place)
 
-    def finish(self) -> int:
-        """End the batches so far, after the last. Return the work of the empty slots behind it."""
+    def finish(self) -> None:
         for reader in self._readers.values():
             reader.finish()
+
+    def drop_rest(self) -> int:
+        """Take the empty slots behind the last batch, and return their work."""
         self._take_numbers(self._num_numbers)
         rest, self._rest = self._rest, 0
         return rest
@@ -134,5 +136,8 @@ class OwnRows:
         self._batches[loader] = iter(loader.original)
         return next(self._batches[loader])
 
-    def finish(self) -> int:
+    def finish(self) -> None:
+        """Keep the iterations for the next epoch."""
+
+    def drop_rest(self) -> int:
         return 0

@@ -85,8 +85,9 @@ class StepRows:
 
     def _add(self, number: int) -> None:
         self._num_numbers += 1
-        repeated = self._loop.numbers.origin * self._per_pass % self._reader.num_batches
-        first = max(0, number * self._per_pass - repeated)
+        first = number * self._per_pass
+        if origin := self._loop.numbers.origin:  # whose epoch begins again
+            first = max(0, first - origin * self._per_pass % self._reader.num_batches)
         if len(self._queue) < QUEUE_MAX:
             self._queue += range(first, first + self._per_pass)
 

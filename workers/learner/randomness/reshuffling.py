@@ -7,15 +7,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 import torch
 from torch.utils.data import BatchSampler, SequentialSampler
 
 from isles.workers.learner.seeding import DATA_SEEDS
 
-DIVIDED: Final = WeakSet[Any]()
-"""The loaders whose batches the workers divide. All workers need the same order of those."""
+DIVIDED: Final = WeakValueDictionary[int, Any]()
+"""The loaders whose batches the workers divide, by ID. All workers need the same order of those."""
 
 
 def reshuffle(loader: Any, seed: int, num_ranks: int, shifted: set[int] | None = None) -> bool:
@@ -28,8 +28,8 @@ def reshuffle(loader: Any, seed: int, num_ranks: int, shifted: set[int] | None =
     samplers = list({id(one): one for one in samplers_of(loader)}.values())
     if any(hasattr(one, "sample_rate") for one in samplers):
         return True  # Poisson sampling has no order, and Opacus's guarantee rests on its generator
-    if any(one is loader for one in DIVIDED) or any(getattr(one, "num_replicas", 1) > num_ranks for one in samplers):
-        return False  # the common seed divides the data among learners
+    if id(loader) in DIVIDED or any(getattr(one, "num_replicas", 1) > num_ranks for one in samplers):
+        return False  # the common seed divides the data among workers
     shares_order = hasattr(loader, "base_dataloader")  # Accelerate deals out the batches of one order to the ranks
     reseeded = [one for one in samplers if getattr(one, "shuffle", True) and _reseed(one, seed, shifted, shares_order)]
     if (generator := getattr(loader, "generator", None)) is not None:  # seeds its workers

@@ -68,7 +68,7 @@ def test_the_numbers_in_a_loaders_queue_are_given_out_again(broker, worker, peer
     assert [block(peer, 4) for _ in range(2)] == [range(2 + has_left, 4), range(6, 10)]
 
 
-@pytest.mark.parametrize(("given", "origin"), [(44, 44), (53, 49)])
+@pytest.mark.parametrize(("given", "origin"), [(50, 44), (59, 49)])
 def test_a_run_of_release_0_14_goes_on_within_its_unfinished_epoch(broker, worker, given, origin):
     with broker.index.transaction():
         broker.index.put_value(STEP_COUNTER, b'{"next":%d,"returned":[[4,10]]}' % given)

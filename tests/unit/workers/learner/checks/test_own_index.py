@@ -6,7 +6,7 @@ import pytest
 
 from isles.workers.learner.checks.own_index import indexed_rate_lines, last_batch_save_lines
 
-SCRIPT = """def adjust(optimizer, position):
+SCRIPT = """def adjust(optimizer, position, note=0):
     optimizer.param_groups[0]['lr'] = 1 - position
 loader = learner.share(loader)
 last = len(loader) - 1
@@ -22,8 +22,8 @@ SAVE = "torch.save(model.state_dict(), 'last.pt')"
     ("line", "found"),
     [
         ("optimizer.param_groups[0]['lr'] = 1 - position / 8", ([8], [])),
-        ("adjust(optimizer, position)", ([8], [])),
-        ("adjust(optimizer, epoch)", ([], [])),
+        ("adjust(optimizer, position)", ([2], [])),
+        ("adjust(optimizer, epoch, note=i)", ([], [])),
         ("if i % 4 == 0: adjust(optimizer, learner.step_number)", ([], [])),
         ("scheduler.step(position)", ([], [])),
         (f"if i + 1 == len(loader): {SAVE}", ([], [8])),
