@@ -133,7 +133,8 @@ class StepNumbers:
     def _begin_stripe(self) -> None:
         """Count on without the broker. Its pending answer may have the same numbers."""
         width, number = BLOCK_MIN * self._stride, self._used.num_stripes
-        self._lane = self._lane or Lane(first=self._done, end=max(0, self.end), width=width, period=width)
+        first = max(self._done, self._stride)  # scripts save at step 0, which a trial must not reach
+        self._lane = self._lane or Lane(first=first, end=max(0, self.end), width=width, period=width)
         self._block = range(*self._lane.stripe(number), self._stride)
         if self._block:
             self._used, self._is_answer_stale = self._used.changed(lane=self._lane, num_stripes=number + 1), True
