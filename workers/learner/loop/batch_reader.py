@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader, RandomSampler
 
 from isles.workers.learner.checks.paired_loader import PairedLoader
+from isles.workers.learner.data.answers import counted_as_waiting
 from isles.workers.learner.data.data_comparison import DataComparison
 from isles.workers.learner.data.loaders import check_prefetching, with_batches
 from isles.workers.learner.devices.random_state import generators_restored
@@ -40,7 +41,7 @@ class BatchReader:
         check_prefetching(engine, base, script.batch_size)
         DIVIDED[id(base)] = base
         self.num_prefetched = base.num_workers * (base.prefetch_factor or 0)
-        self._script, self._seed = script, engine.record.seed
+        self._engine, self._script, self._seed = engine, script, engine.record.seed
         self._sampler: Any = base.sampler if base.batch_sampler is None else base.batch_sampler
         self._rank, self._num_dealt = engine.data_rank, script.num_dealt(engine.data_world_size)
         is_own_seed = engine.broadcast(torch.initial_seed()) != torch.initial_seed()
@@ -124,7 +125,7 @@ class BatchReader:
             self._listed[sweep] = chain.from_iterable([self._sampler]), -1, []
         batches, last, part = self._listed[sweep]
         for one in range(last + 1, number + 1):
-            with self._seeded(f"{self._seed} {sweep} {one}"):
+            with counted_as_waiting(self._engine), self._seeded(f"{self._seed} {sweep} {one}"):
                 part = list(map(copy.copy, islice(batches, self._part_size)))  # a sampler may reuse its list
         self._listed[sweep] = batches, number, part
         return part

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Final
 
 from isles.proto.messages import AHEAD_MAX, AskSteps, Lane, StepsGranted, StepsUsed, Workload
-from isles.workers.learner.data.answers import await_answer
+from isles.workers.learner.data.answers import await_answer, counted_as_waiting
 from isles.workers.learner.engine import Engine
 
 BLOCK_MIN: Final = 4
@@ -183,10 +183,8 @@ class StepNumbers:
         if answer() is None:
             if self._size >= self._size_min and engine.view.is_connected:
                 self._size_min = min(2 * self._size_min, BLOCK_MAX)
-            begun = engine.options.clock.now()
-            await_answer(engine, lambda: answer() is None)
-            if engine.is_leader:
-                engine.parts.own_progress.count_idle(begun)
+            with counted_as_waiting(engine):
+                await_answer(engine, lambda: answer() is None)
         return answer()
 
     def _adopt(self, granted: StepsGranted) -> bool:

@@ -117,3 +117,10 @@ def test_the_rounds_are_those_of_the_trained_fragment_with_the_fewest(versions, 
     status = view_of(worker("us-0")).status.changed(fragments=tuple(heads), has_buffers=has_buffers)
     for text in texts(ViewBuilder("here").build(status)):
         assert f"rounds {fewest} per fragment" in text
+
+
+def test_all_time_inside_isles_counts_as_waiting():
+    one = worker("us-0", waited=5)
+    view = view_of(one.changed(timing=one.timing.changed(idle_seconds=15)))
+    assert view.rounds.waiting_fraction == 0.25
+    assert not view.rounds.advice
