@@ -1725,6 +1725,8 @@ class AskSteps(Message):
     """The end of the numbers."""
     rate_share: NotNegative | None = None
     """The script's present learning rate, divided by the one with which it created the optimizer."""
+    epoch_steps: Count = 0
+    """If the numbers are whole epochs: the optimizer steps of the longest one that the worker knows of."""
     used: StepsUsed = StepsUsed()
     """An earlier block that the worker has not begun is given out again."""
 
@@ -1737,6 +1739,8 @@ class StepsGranted(Message):
     end: Count
     peer_rate_share: NotNegative | None = None
     """The newest `rate_share` of a request, unless it was this worker's."""
+    epoch_steps: Count = 0
+    """The highest of all requests."""
     lane: Lane | None = None
     """For an outage before the next block."""
 

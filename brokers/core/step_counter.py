@@ -48,6 +48,7 @@ class _Counter(BaseModel):
     rate_share: float | None = None
     rate_source: str = ""
     """The newest `rate_share` of a request, and the incarnation that sent it."""
+    epoch_steps: int = 0
 
 
 class StepCounter:
@@ -86,8 +87,11 @@ class StepCounter:
         peer_rate_share = None if counter.rate_source == session.incarnation else counter.rate_share
         if ask.rate_share is not None:
             counter.rate_share, counter.rate_source = ask.rate_share, session.incarnation
+        counter.epoch_steps = max(counter.epoch_steps, ask.epoch_steps)
         self._write(counter, free)
-        return StepsGranted(first=first, end=end, lane=lane, peer_rate_share=peer_rate_share)
+        return StepsGranted(
+            first=first, end=end, lane=lane, peer_rate_share=peer_rate_share, epoch_steps=counter.epoch_steps
+        )
 
     def leave(self, now: float) -> None:
         """Take back the numbers of a worker that has just left, since only its session says how far it came."""
