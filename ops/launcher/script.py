@@ -138,6 +138,7 @@ def plan_script(
             "worker.key": client_file(folder.keys.resolve(), worker),
             "worker.id": worker,
             "worker.region": region,
+            "run.learners": len(up.worker_ids),
             "worker.checkpoint_dir": folder.workers.resolve(),
             "log.file": folder.log(worker).resolve(),
             "worker.follow_any_run": "true",  # for a script with a checkpoint folder of its own

@@ -509,7 +509,7 @@ Fingerprints = Annotated[dict[_FingerprintText, _FingerprintText], Field(max_len
 """Values by name that workers must share. Only names that both sides state are compared."""
 
 
-TokenUnit = Literal["tokens", "examples", "steps"]
+TokenUnit = Literal["tokens", "examples", "steps", "microepochs"]
 """The unit of a run's counts of tokens. It only chooses the word that people read."""
 
 

@@ -81,6 +81,7 @@ MEMBERS: Final = {
     "index_sampler_of": "torch:_index_sampler",
     "local_tensor_of": "torch:_local_tensor",
     "loss_scale_of": "torch:_scale",
+    "num_yielded_of": "torch:_num_yielded",
     "schema_of": "torch:_schema",
     "version_counter_of": "torch:_version",
     "encode_plus_of": "transformers:_encode_plus",

@@ -27,13 +27,18 @@ def counted_rate_lines(tree: ast.AST) -> list[int]:
         counters = set(map(ast.unparse, raised)) - {
             ast.unparse(one) for one in nodes if isinstance(getattr(one, "ctx", None), ast.Store) and one not in raised
         }
-        groups = {ast.unparse(one.target) for one in nodes if isinstance(one, ast.For) and _has_groups(one.iter)}
-        writes = [one for one in nodes if isinstance(one, ast.Assign | ast.AugAssign) and _sets_rate(one, groups)]
+        writes = rate_writes(nodes)
         for node in (*writes, *(one for one in nodes if isinstance(one, ast.If))):
             cause = node.test if isinstance(node, ast.If) else node.value
             if counters & set(map(ast.unparse, ast.walk(cause))):
                 lines += [one.lineno for one in writes if one in ast.walk(node)]
     return lines
+
+
+def rate_writes(nodes: list[ast.AST]) -> list[ast.Assign | ast.AugAssign]:
+    """Return those of the nodes that set the learning rate of a parameter group."""
+    groups = {ast.unparse(one.target) for one in nodes if isinstance(one, ast.For) and _has_groups(one.iter)}
+    return [one for one in nodes if isinstance(one, ast.Assign | ast.AugAssign) and _sets_rate(one, groups)]
 
 
 def _sets_rate(node: ast.Assign | ast.AugAssign, groups: set[str]) -> bool:

@@ -60,7 +60,7 @@ class Subscriber:
             adapter.add(self)
             undo.callback(adapter.remove, self)
             for caller in (one for one in callers if hasattr(one, "step") and optimizer in _with_held(one)):
-                undo.callback(_add_cleanup(caller, adapter.restore))
+                undo.callback(add_cleanup(caller, adapter.restore))
         return undo
 
 
@@ -147,7 +147,7 @@ def _with_held(optimizer: Optimizer) -> list[Optimizer]:
     return found
 
 
-def _add_cleanup(optimizer: Optimizer, cleanup: Callable[[], None]) -> Callable[[], None]:
+def add_cleanup(optimizer: Optimizer, cleanup: Callable[[], None]) -> Callable[[], None]:
     """Make `optimizer.step` call `cleanup` even after an error, when torch runs no hook. Return what undoes this."""
     attributes = vars(optimizer)
     step: Callable[..., Any] = optimizer.step
