@@ -56,6 +56,7 @@ from isles.workers.learner.loop.script_loader import ScriptLoader
 from isles.workers.learner.loop.script_saves import guard_saves
 from isles.workers.learner.loop.shared_loader import SharedLoader
 from isles.workers.learner.loop.step_loop import StepLoop
+from isles.workers.learner.loop.whole_epochs import WholeEpochLoop
 from isles.workers.learner.optimizers.inner import as_optimizers
 from isles.workers.learner.privacy.budget import PrivacyBudget
 from isles.workers.learner.privacy.guard import PrivacyGuard
@@ -300,7 +301,7 @@ class Learner:
         self.engine = Engine(options, signals)
         """For the callbacks and the built-in trainer, which drive it themselves. Not a part of the public API."""
         self._script = ScriptDriver(self.engine, rates)
-        self._loop: StepLoop | EpochLoop | AloneLoop | None = None
+        self._loop: StepLoop | EpochLoop | WholeEpochLoop | AloneLoop | None = None
         self._shared: ScriptLoader | None = None
 
     # ------------------------------------------------------------------------------------------------------------ loops
@@ -330,13 +331,16 @@ class Learner:
         return self._begin_loop("steps", numbers)
 
     def epochs(self, start: int, stop: int | None = None, /) -> Iterable[int]:
-        """Join the run, and return the epochs of `range(start, stop)` in which this worker has batches.
+        """Join the run, and return this worker's epochs of `range(start, stop)`. The range sets the run's budget.
 
-        Call `share` first, and iterate over its loader once in each epoch. The workers divide each epoch's rows, and
-        none waits for another until the last epoch. A worker that starts late skips the finished epochs.
+        Without `share`, each epoch goes to one worker, which runs it as one machine would, with any loader. The worker
+        synchronises at the end of each `optimizer.step()`. That needs three epochs or more for each worker.
 
-        The code after the last epoch's batches sees the run's final weights, on every worker. One that has no rows in
-        that epoch gets a single batch, which changes nothing. `break` and exceptions act as in `steps`.
+        After `share`, iterate over its loader once in each epoch. The workers divide each epoch, and none waits for
+        another until the last one. A worker that has no batch in that gets a single one, which changes nothing.
+
+        The code after the last epoch's batches sees the run's final weights, and so does that after the loop. A worker
+        that starts late skips the finished epochs. `break` and exceptions act as in `steps`.
 
         Args:
             start: The number of epochs or, with `stop`, the first one.
@@ -346,7 +350,9 @@ class Learner:
             An iterable with the length of the range. It can be iterated once, and raises what `step` raises.
 
         Raises:
-            UsageError: If no loader is shared, or it is a stream. Also raises what `steps` raises.
+            UsageError: If the shared loader is a stream. Also raises what `steps` raises.
+            ScriptError: If the script needs `share`: for few epochs, private data, optimizer steps that cannot be seen,
+                or a change of the training that would reach only one worker.
         """
         numbers = range(start) if stop is None else range(start, stop)
         return self._begin_loop("epochs", numbers)
@@ -825,11 +831,13 @@ class Learner:
             raise UsageError(f"learner.{kind} does not support privacy=. Call learner.step in your own loop.")
         if self.engine.options.is_alone:
             self._loop = AloneLoop(self._script, kind, numbers, self._shared)
+        elif kind == "epochs" and self._shared is None:
+            self._loop = WholeEpochLoop(self._script, numbers)
         else:
             self._loop = (StepLoop if kind == "steps" else EpochLoop)(self._script, numbers, self._shared)
         return self._loop
 
-    def _running_loop(self, member: str) -> StepLoop | EpochLoop | AloneLoop:
+    def _running_loop(self, member: str) -> StepLoop | EpochLoop | WholeEpochLoop | AloneLoop:
         if self._loop is None:
             raise UsageError(f"learner.{member} belongs to a loop over learner.steps or learner.epochs. Start one.")
         return self._loop

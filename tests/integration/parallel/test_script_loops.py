@@ -36,7 +36,7 @@ else:
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.01, 204)
 learner = Learner(model, optimizer, scheduler=scheduler, ema=average, checkpoint_seconds=0.1)
-loader = learner.share(loader)
+loader = loader if loop == "whole" else learner.share(loader)
 seen = []
 
 
@@ -67,7 +67,7 @@ def save():
         save_file(averaged, "average.safetensors")
 
 
-if loop == "epochs":
+if loop != "steps":
     for epoch in learner.epochs(4):
         for batch in loader:
             train(epoch, *batch)
@@ -88,6 +88,7 @@ distributed.destroy_process_group()
     ("loop", "parallel", "workers"),
     [
         pytest.param("epochs", "ddp", 1, marks=pytest.mark.long),
+        pytest.param("whole", "ddp", 1, marks=pytest.mark.long),
         pytest.param("steps", "fsdp", 1, marks=pytest.mark.soak),
         pytest.param("epochs", "fsdp", 2, marks=pytest.mark.soak),
     ],
@@ -107,5 +108,5 @@ def test_a_loop_on_two_ranks_survives_a_kill_and_saves_the_runs_model(small_run,
     first, second = (json.loads((tmp_path / f"seen-us-0-{rank}.json").read_text()) for rank in range(2))
     assert [(number, rate) for number, _, rate in first] == [(number, rate) for number, _, rate in second]
     assert all(set(one[1]).isdisjoint(other[1]) for one, other in zip(first, second, strict=True))
-    assert first[-1][0] == (3 if loop == "epochs" else 203)
+    assert first[-1][0] == (203 if loop == "steps" else 3)
     assert first[-1][2] < 0.001
