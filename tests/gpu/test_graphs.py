@@ -86,7 +86,10 @@ class Script:
         return {name: one.to("cpu", copy=True) for name, one in self.model.state_dict().items()}
 
 
-@pytest.mark.parametrize(("loop", "captured_at"), [("steps", None), ("steps", 5), ("epochs", None), ("step", 5)])
+@pytest.mark.parametrize(
+    ("loop", "captured_at"),
+    [("steps", None), ("steps", 5), ("epochs", None), ("whole", None), ("whole", 5), ("step", 5)],
+)
 def test_a_loop_counts_each_replay_and_ends_on_the_final_weights(make_cluster, loop, captured_at):  # noqa: F811
     cluster, script, num_passes = make_cluster(), Script(), 0
     graph = capture(script.train) if captured_at is None else None
@@ -98,13 +101,13 @@ def test_a_loop_counts_each_replay_and_ends_on_the_final_weights(make_cluster, l
         script.rate.fill_(RATE * min(1, num_passes / 4))
         graph = capture(script.train) if num_passes == captured_at else graph
         graph.replay() if graph else script.train()
-        num_passes += 1
+        num_passes += 1 + (loop == "whole" and num_passes == captured_at)  # it also counts the capture's warm-up step
         return script.state()
 
     if loop == "steps":
         saved = [train() for _ in learner.steps(24)][-1]
-    elif loop == "epochs":
-        loader = learner.share(DataLoader(range(24), 2))
+    elif loop in ("epochs", "whole"):
+        loader = learner.share(DataLoader(range(24), 2)) if loop == "epochs" else range(12)
         for _ in learner.epochs(2):
             for _ in loader:
                 train()

@@ -39,7 +39,7 @@ for epoch in learner.epochs(3):
         train(learner.step_number)
     note("saved")
 """
-WHOLE = EPOCHS.replace("learner.share(", "(")
+WHOLE = EPOCHS.replace("learner.share(", "(").replace("step_number", "step_number + 1")
 OWN_LOOP = """
 with Learner(model, optimizer, budget=Budget(tokens=900), checkpoint_dir=sys.argv[1] + "s") as one:
     while not one.budget_reached:

@@ -11,7 +11,7 @@ from torch.optim import lr_scheduler as lr
 
 from isles import Budget, Learner
 from isles.proto.errors import ScriptError
-from isles.proto.messages import Finish, RaiseBudget
+from isles.proto.messages import Finish, LowerBudget, RaiseBudget
 from support.loop_scripts import INPUTS, Script, are_equal, loader, together
 from support.wait import WAIT_SECONDS, until
 
@@ -138,6 +138,22 @@ def test_a_changed_budget_acts_within_the_epoch(loop_cluster, change, expected):
     assert train(script, 4, after_step=after_step)[0] == expected
 
 
+def test_a_cooldown_lowers_the_rate_and_ends_within_the_epoch(loop_cluster):
+    script = Script(loop_cluster, scheduler=lambda one: lr.ConstantLR(one, 1.0))
+    learner, rates = script.learner, []
+
+    def after_step(*place):
+        rates.append(script.rate)
+        script.scheduler.step()
+        if place == (1, 2):
+            loop_cluster.ask(LowerBudget(cooldown=0.02))
+            until(lambda: learner.record.budget_cuts, "the cooldown")
+
+    epochs, _ = train(script, 20, after_step=after_step)
+    assert (numbers(epochs), epochs[1][1] < 10) == ([0, 1, 19], True)
+    assert min(rates) < 0.005
+
+
 def test_an_early_end_leaves_batches_to_a_script_that_calls_next(loop_cluster):
     script = Script(loop_cluster)
     for _ in script.learner.epochs(4):
@@ -163,6 +179,7 @@ def test_an_outage_does_not_hold_up_the_next_epoch(loop_cluster):
 SCHEDULERS = {
     "by step": lambda one: lr.OneCycleLR(one, 0.02, total_steps=60),
     "by epoch": lambda one: lr.SequentialLR(one, [lr.LinearLR(one, 0.1, 1, 2), lr.CosineAnnealingLR(one, 4)], [2]),
+    "by number": lambda one: lr.CosineAnnealingWarmRestarts(one, 6),
     "by fraction": lambda one: lr.CosineAnnealingWarmRestarts(one, 2),
 }
 
@@ -177,17 +194,16 @@ def test_each_epoch_has_the_rates_and_step_numbers_of_one_machine(loop_cluster, 
                 rates.setdefault((epoch, index), script.rate)
                 script.train(rows)
                 assert not hasattr(script, "learner") or script.learner.step_number == 10 * epoch + index + 1
-                if kind != "by epoch":
+                if kind in ("by step", "by fraction"):
                     script.scheduler.step(*[epoch + (index + 1) / 10] * (kind == "by fraction"))
-            if kind == "by epoch":
-                script.scheduler.step()
+            if kind in ("by epoch", "by number"):
+                script.scheduler.step(*[epoch + 1] * (kind == "by number"))
         return rates
 
     expected = run(Script(scheduler=SCHEDULERS[kind]), range(6))
     scripts = [Script(loop_cluster, name, SCHEDULERS[kind]) for name in "ab"]
     for rates in together(scripts, lambda script, meet: run(script, script.learner.epochs(6), meet)):
-        unknown = {"by step": [min(rates)], "by epoch": [], "by fraction": [at for at in rates if not at[1]]}[kind]
-        known = rates.keys() - unknown  # only the script's first call shows the unit, or the position
+        known = sorted(rates)[kind == "by step" :]  # only the script's first call shows the unit
         assert {at: rates[at] for at in known} == pytest.approx({at: expected[at] for at in known})
 
 
@@ -204,6 +220,30 @@ def test_accumulation_and_skipped_steps_still_end_in_the_last_epoch(loop_cluster
                 script.optimizer.zero_grad()
         seen.append(epoch)
     assert (seen, script.learner.num_steps) == ([0, 1, 2], 29)
+
+
+def test_accelerates_accumulation_trains_until_the_last_step(loop_cluster):
+    accelerator = pytest.importorskip("accelerate").Accelerator(cpu=True, gradient_accumulation_steps=2)
+    script, seen = Script(), []
+    model, optimizer, data = accelerator.prepare(script.model, script.optimizer, loader(80))
+    learner = Learner(model, optimizer, connect=loop_cluster.transport.connect, sync=loop_cluster.sync)
+    loop_cluster.learners.append(learner)
+    for epoch in learner.epochs(3):
+        for [rows] in data:
+            with accelerator.accumulate(model):
+                script.backward(rows)
+                optimizer.step()
+                optimizer.zero_grad()
+        seen.append((epoch, learner.num_steps))
+    assert seen == [(0, 5), (1, 10), (2, 15)]
+
+
+def test_a_compiled_step_is_seen(loop_cluster):
+    script = Script(loop_cluster)
+    script.update = torch.compile(lambda: (script.optimizer.step(), script.optimizer.zero_grad()), backend="eager")
+    epochs, saved = train(script, 3)
+    assert (numbers(epochs), script.learner.num_steps) == ([0, 1, 2], 30)
+    assert are_equal(saved, script.state())
 
 
 def test_two_optimizers_synchronise_after_the_second(loop_cluster):

@@ -20,26 +20,30 @@ class EpochMeter:
         self.owed = 0
         """The work of the epochs so far that no step has counted."""
         self._known = self._num_drawn = self._foreseen = 0
+        self._num_late = 0
+        """The last epoch's steps beyond those that its loader foretold, such as one for leftover gradients."""
         self._strides: deque[int] = deque(maxlen=RECENT_STEPS)
         self._follows_loader = self._is_one_pass = True
 
     def begin(self, run_steps: int) -> None:
         """Begin an epoch. `run_steps` is the length that other workers have found, or 0."""
         self.expected = self._known = self.num_steps or run_steps
-        self.num_steps, self._num_drawn, self._is_one_pass = 0, 0, True
+        self.num_steps, self._num_drawn, self._foreseen, self._is_one_pass = 0, 0, 0, True
         self.owed += EPOCH_WORK
 
     def step(self, num_drawn: int, num_batches: int) -> int:
         """Count a step, given the position of the loader that has supplied it, or zeros. Return its work."""
         self.num_steps += 1
         stride, self._num_drawn = num_drawn - self._num_drawn, num_drawn
-        if stride > 0:
+        if stride > 0 and not 0 < self._foreseen < self.num_steps:
             self._strides.append(stride)
             self._foreseen = self.num_steps + (num_batches - num_drawn) // median_low(self._strides)
         # A wrapper that loads one batch ahead draws none for the last step.
         self._is_one_pass &= stride > 0 or (num_drawn == num_batches > 0 and self.num_steps == self._foreseen + 1)
         self.expected = (
-            max(self._foreseen, self.num_steps) if self._follows_loader and self._is_one_pass else self._known
+            max(self._foreseen + self._num_late, self.num_steps)
+            if self._follows_loader and self._is_one_pass
+            else self._known
         )
         if (steps_left := self.expected - self.num_steps + 1) > 0:
             work = max(self.owed // steps_left, 0 if steps_left == 1 else EPOCH_WORK // (2 * self.expected))
@@ -52,3 +56,4 @@ class EpochMeter:
     def end(self) -> None:
         """End an epoch. Its loader foretells the next one's length if it has foretold this one's."""
         self._follows_loader = self._is_one_pass and self._foreseen <= self.num_steps
+        self._num_late = self.num_steps - self._foreseen if self._follows_loader else 0

@@ -24,7 +24,7 @@ class TrainingLoader:
         """The batches that it has yielded, and all that it has. Zeros if there is none, or its length is unknown."""
         self._thread = threading.get_ident()
         self._last: Callable[[], object] = lambda: None
-        self._ended = self._last
+        self._ended: Callable[[], object] = lambda: None
         _PATCH.add(self)
         hooks.callback(_PATCH.remove, self)
 

@@ -164,7 +164,7 @@ class WholeEpochLoop(RunLoop):
         optimizers = self.engine.options.optimizers
         self._guards.enter_context(Subscriber(before=self._before_step).follow(nested_optimizers(optimizers)))
         for index, optimizer in enumerate(optimizers):
-            after = partial(torch.compiler.disable(self._after_step), index)
+            after = partial(torch.compiler.disable(self._after_step), index)  # type: ignore[no-untyped-call]
             self._guards.enter_context(Subscriber(replayed=after).follow([optimizer]))
             self._guards.callback(add_cleanup(optimizer, after))  # a hook would see the settings that isles overrides
 

@@ -8,19 +8,20 @@ from isles.workers.learner.rates.schedulers import DrivenScheduler, restore_rate
 
 
 class EpochScheduler(CalledScheduler):
-    """Its places count the steps from `first_step`, where the present epoch begins, and all earlier epochs as missed.
+    """In its places, the present epoch begins at `first_step`, all earlier ones are missed, and `unit` is new for each.
 
-    Their `unit` changes with each epoch. Until one has ended, calls in each optimizer step show a schedule by step.
+    Until this worker has ended an epoch, the calls in its optimizer steps show whether the schedule is by step.
     """
 
     def __init__(self, scheduler: Any, targets: dict[DrivenScheduler, int]) -> None:
         super().__init__(scheduler, targets)
         self._calls_per_epoch = 0
+        self._arguments: list[float] = []
+        """The first and the last position that the script has passed to `step` in this epoch."""
 
     @property
     def is_behind(self) -> bool:
-        place = self._place
-        return not (self._recent or self._epoch_calls or self._has_argument) and place.step == place.first_step > 0
+        return not (self._recent or self._was_called) and self._place.first_step > 0
 
     @property
     def is_irregular(self) -> bool:
@@ -28,32 +29,46 @@ class EpochScheduler(CalledScheduler):
 
     def move_to(self, place: Place) -> None:
         restore_rates(self.optimizer)
-        if place.unit != self._place.unit:  # the next epoch
+        before, self._place = self._place, place
+        if place.unit != before.unit:
+            if self._arguments:  # repeat the last call of the epoch before this one
+                first, last = self._arguments
+                skipped = place.epochs_missed - before.epochs_missed - 1
+                self._driven.step_to(max(0, last + skipped * (1 + int(last - first))))
             self._calls_per_epoch = max(self._calls_per_epoch, self._epoch_calls)
-            self._epoch_calls, self._was_called = 0, False
-        self._place = place
+            self._epoch_calls, self._step_calls, self._was_called, self._arguments = 0, 0, False, []
+        elif self._num_steps > 1:
+            self._calls_per_step = round(self._step_calls / (self._num_steps - 1))
         if not self._has_argument:
             self._advance()
 
+    def end_step(self) -> None:
+        self._recent.append(self._step_calls)
+
     def end_epoch(self) -> None:
-        self.has_missed_epoch = self._place.step > self._place.first_step and not self._was_called
+        self.has_missed_epoch = self._num_steps > 0 and not self._was_called
+
+    @property
+    def _num_steps(self) -> int:
+        return self._place.step - self._place.first_step
 
     def _on_call(self, epoch: Any = None) -> None:
         self._was_called = True
         restore_rates(self.optimizer)
-        if epoch is None:
-            self._epoch_calls += 1
-            self._advance()
-        else:
-            self._has_argument = True
+        if epoch is not None:
+            self._has_argument, self._arguments = True, [*(self._arguments[:1] or [epoch]), epoch]
             self._driven.step_to(epoch)
+            return
+        self._epoch_calls += 1
+        self._step_calls += self._num_steps > 0
+        if self._num_steps == 1:
+            self._calls_per_step = self._step_calls
+        self._advance()
 
     def _advance(self) -> None:
-        place, calls = self._place, self._epoch_calls
-        per_step = calls // steps if (steps := place.step - place.first_step) else 0
-        self._calls_per_step = per_step or (self._calls_per_step if calls + 1 >= steps else 0)
+        place = self._place
         missed = self._calls_per_epoch * place.epochs_missed or self._calls_per_step * place.first_step
-        target = self._restored + (missed or place.epochs_missed) + calls
+        target = self._restored + (missed or place.epochs_missed) + self._epoch_calls
         if target < self._driven.position:
             rewind(self._targets)
         self._targets[self._driven] = min(target, self._total_steps or target)
