@@ -106,8 +106,12 @@ def test_a_loop_counts_each_replay_and_ends_on_the_final_weights(make_cluster, l
 
     if loop == "steps":
         saved = [train() for _ in learner.steps(24)][-1]
-    elif loop in ("epochs", "whole"):
-        loader = learner.share(DataLoader(range(24), 2)) if loop == "epochs" else range(12)
+    elif loop == "whole":
+        for epoch in learner.epochs(2):
+            while num_passes < 12 * (epoch + 1):
+                saved = train()
+    elif loop == "epochs":
+        loader = learner.share(DataLoader(range(24), 2))
         for _ in learner.epochs(2):
             for _ in loader:
                 train()

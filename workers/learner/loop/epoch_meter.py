@@ -4,9 +4,8 @@ from collections import deque
 from statistics import median_low
 from typing import Final
 
-from isles.workers.learner.loop.length import EPOCH_WORK
-from isles.workers.learner.rates.called_schedulers import RECENT_STEPS
-
+STRIDES_KEPT: Final = 9
+"""Steps whose median shows the batches in each, although a `GradScaler` skips some."""
 UNKNOWN_STEPS: Final = 100
 """The steps in which an epoch of unknown length counts half of its work. It never counts all of it."""
 
@@ -14,7 +13,8 @@ UNKNOWN_STEPS: Final = 100
 class EpochMeter:
     """Follows a worker's epochs. What one counts too much or too little, the next ones make up for."""
 
-    def __init__(self) -> None:
+    def __init__(self, epoch_work: int) -> None:
+        self._epoch_work = epoch_work
         self.num_steps = self.expected = 0
         """The steps of the present epoch: so far, and in all. The second is 0 if it is unknown."""
         self.owed = 0
@@ -22,14 +22,14 @@ class EpochMeter:
         self._known = self._num_drawn = self._foreseen = 0
         self._num_late = 0
         """The last epoch's steps beyond those that its loader foretold, such as one for leftover gradients."""
-        self._strides: deque[int] = deque(maxlen=RECENT_STEPS)
+        self._strides: deque[int] = deque(maxlen=STRIDES_KEPT)
         self._follows_loader = self._is_one_pass = True
 
     def begin(self, run_steps: int) -> None:
         """Begin an epoch. `run_steps` is the length that other workers have found, or 0."""
         self.expected = self._known = self.num_steps or run_steps
         self.num_steps, self._num_drawn, self._foreseen, self._is_one_pass = 0, 0, 0, True
-        self.owed += EPOCH_WORK
+        self.owed += self._epoch_work
 
     def step(self, num_drawn: int, num_batches: int) -> int:
         """Count a step, given the position of the loader that has supplied it, or zeros. Return its work."""
@@ -46,10 +46,10 @@ class EpochMeter:
             else self._known
         )
         if (steps_left := self.expected - self.num_steps + 1) > 0:
-            work = max(self.owed // steps_left, 0 if steps_left == 1 else EPOCH_WORK // (2 * self.expected))
+            work = max(self.owed // steps_left, 0 if steps_left == 1 else self._epoch_work // (2 * self.expected))
         else:
             scale = self.expected or UNKNOWN_STEPS
-            work = EPOCH_WORK * scale // (self.num_steps + scale) ** 2
+            work = self._epoch_work * scale // (self.num_steps + scale) ** 2
         self.owed -= max(1, work)
         return max(1, work)
 

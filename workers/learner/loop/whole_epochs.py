@@ -45,7 +45,8 @@ class WholeEpochLoop(RunLoop):
         script.rates.make_called = EpochScheduler
         refusal = _few_epochs(numbers, expected_workers())
         super().__init__(script, Length("epochs", numbers, EPOCH_WORK, is_whole=True, refusal=refusal), {})
-        self._epochs, self._meter = EpochNumbers(engine, self.rates.share, self._compare_rates), EpochMeter()
+        self._epochs = EpochNumbers(engine, self.rates.share, self._compare_rates)
+        self._meter = EpochMeter(EPOCH_WORK)
         self._changes = EpochChanges(options.model, options.optimizers)
         self._loader = TrainingLoader(self._guards)
         self._epoch, self._is_last = numbers.start, False
