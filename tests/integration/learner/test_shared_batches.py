@@ -27,6 +27,10 @@ def rows_of(size):
     return TensorDataset(torch.arange(size))
 
 
+def count_rows(dataset):
+    return len(dataset.tensors[0])
+
+
 def is_training(script):
     return not script.learner._loop.is_in_last_pass
 
@@ -64,6 +68,25 @@ def test_each_batch_is_the_one_at_its_position_in_the_scripts_order(loop_cluster
         expected += [(epoch, *batch) for batch in enumerate(own.batch_sampler)]
     first, second = together([Script(loop_cluster, name) for name in "ab"], run)
     assert sorted(first + second) == expected
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_a_mean_over_the_data_set_is_that_of_one_machine(loop_cluster, drop_last):
+    def run(script, meet):
+        shared = script.learner.share(loader(100, shuffle=True, drop_last=drop_last))
+        for _ in script.learner.epochs(3):
+            total = 0
+            for [rows] in shared:
+                meet()
+                script.train(rows)
+                total += len(rows)
+            assert len(shared.dataset) == len(DataLoader(shared.dataset)) == 100
+            mean = total / len({"train": shared}["train"].dataset)
+            one = 100 / count_rows(shared.dataset)
+            assert one == 1
+            assert mean == (pytest.approx(0.96, abs=0.041) if drop_last else 1)
+
+    together([Script(loop_cluster, name) for name in "ab"], run)
 
 
 def test_a_changed_data_set_and_collate_fn_act_at_once(loop_cluster):
@@ -254,6 +277,19 @@ def test_workers_agree_on_a_random_order_that_changes_with_the_epoch(loop_cluste
                         break
     assert sorted(seen[:80]) == sorted(seen[80:]) == list(range(80))
     assert seen[:80] != seen[80:]
+
+
+def test_a_rate_by_the_workers_own_index_is_refused_at_the_first_batch(loop_cluster):
+    def train(batches):
+        for index, [rows] in enumerate(batches):
+            script.optimizer.param_groups[0]["lr"] = index / 1000
+            script.train(rows)
+
+    script = Script(loop_cluster)
+    shared = script.learner.share(loader())
+    with pytest.raises(ScriptError, match=r"learner\.enumerate"):
+        [train(shared) for _ in script.learner.epochs(2)]
+    assert not script.rates
 
 
 def test_a_warm_up_by_the_workers_own_index_is_refused_in_the_first_epoch():

@@ -334,3 +334,50 @@ def test_a_call_that_changes_the_model_in_a_single_epoch_is_refused(loop_cluster
     script = Script(loop_cluster)
     with pytest.raises(ScriptError, match=r"Epoch 2 has changed 0\.weight\.requires_grad, and train\.py:7"):
         train(script, 4, after_step=lambda epoch, _: epoch == 2 and script.model[0].requires_grad_(False))
+
+
+class TimmLike:
+    """The interface of timm's schedulers."""
+
+    def __init__(self, optimizer, *, is_by_epoch):
+        self.optimizer, self.is_by_epoch = optimizer, is_by_epoch
+        optimizer.param_groups[0]["initial_lr"] = 0.01
+
+    def step(self, epoch, metric=None):
+        if self.is_by_epoch:
+            self.update_groups(0.01 / (1 + epoch))
+
+    def step_update(self, num_updates):
+        if not self.is_by_epoch:
+            self.update_groups(0.01 / (1 + num_updates))
+
+    def update_groups(self, value):
+        self.optimizer.param_groups[0]["lr"] = value
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["whole", "shared"])
+@pytest.mark.parametrize("kind", ["next epoch", "this epoch", "update"])
+def test_a_scheduler_of_timm_has_the_rates_of_one_machine_also_after_a_restart(loop_cluster, kind, is_shared):
+    def run(script, stop=8):
+        scheduler, rates = script.scheduler or TimmLike(script.optimizer, is_by_epoch=True), []
+        data = script.learner.share(loader(80)) if is_shared else loader(80, shuffle=True)
+        with suppress(KeyError):
+            for epoch in script.learner.epochs(8):
+                if epoch == stop:
+                    raise KeyError
+                num_updates = 10 * epoch
+                for [rows] in data:
+                    rates.append((epoch, script.learner.step_number, script.rate))
+                    script.train(rows)
+                    scheduler.step_update(num_updates := num_updates + 1)
+                scheduler.step(epoch + (kind == "next epoch"), metric=None)
+        assert type(scheduler) is TimmLike
+        return rates
+
+    make = (lambda one: TimmLike(one, is_by_epoch=False)) if kind == "update" else None
+    first, second = run(Script(loop_cluster, "a", make), 3), run(Script(loop_cluster, "a", make))
+    assert second[0][0] > 0
+    for rates in (first, second):
+        for epoch, step, rate in rates:
+            lag = kind == "this epoch" and epoch > rates[0][0]  # only the script's first call shows it
+            assert rate == 0.01 / (1 + (step if kind == "update" else epoch - lag))

@@ -2,32 +2,56 @@
 
 import ast
 from collections.abc import Iterator
+from functools import partial
+from typing import Final
 
 from isles.workers.learner.checks.counted_rate import rate_writes
 from isles.workers.learner.checks.rate_watch import INDEX_REMEDY
-from isles.workers.learner.checks.user_code import find_line
+from isles.workers.learner.checks.user_code import find_line, running_lines
+
+INDEXED_RATE: Final = f"sets the learning rate by an index that counts only this worker's batches. {INDEX_REMEDY}"
 
 
 def own_index_refusal(*, checks_rate: bool) -> str:
     """Return why the script may not start a run, or an empty string."""
     if checks_rate and (line := find_line(indexed_rate_lines)):
-        return f"{line} sets the learning rate by an index that counts only this worker's batches. {INDEX_REMEDY}"
+        return f"{line} {INDEXED_RATE}"
     return (line := find_line(last_batch_save_lines)) and (
         f"{line} saves at the loader's last batch, but the index counts only this worker's batches, and may never "
         "get there. Save after the loop over the batches, where the last epoch has the run's final weights."
     )
 
 
+def drawing_loop_refusal() -> str:
+    """Return the same for the loop that is drawing a batch now, which may know the loader by another name."""
+    for path, tree, line in running_lines():
+        for loop in ast.walk(tree):
+            match loop:
+                case ast.For(target=ast.Tuple([index, _]), iter=ast.Call(ast.Name("enumerate")) as call):
+                    if loop.lineno <= line <= (call.end_lineno or 0):
+                        indices = _derived(loop, {ast.unparse(index)})
+                        if _rate_lines(loop, indices) or find_line(partial(_called_rate_lines, loop, indices)):
+                            return f"The loop at {path}:{loop.lineno} {INDEXED_RATE}"
+    return ""
+
+
 def indexed_rate_lines(tree: ast.AST) -> list[int]:
+    return [
+        line
+        for loop, indices, _ in _enumerations(tree)
+        for line in _rate_lines(loop, indices) + _called_rate_lines(loop, indices, tree)
+    ]
+
+
+def _called_rate_lines(loop: ast.For, indices: set[str], tree: ast.AST) -> list[int]:
+    """Return the lines at which a module's functions set the rate by an index that the loop passes."""
     functions = {one.name: one for one in ast.walk(tree) if isinstance(one, ast.FunctionDef)}
     lines = []
-    for loop, indices, _ in _enumerations(tree):
-        lines += _rate_lines(loop, indices)
-        for call in ast.walk(loop):
-            if isinstance(call, ast.Call) and (function := functions.get(ast.unparse(call.func))):
-                given = [*zip((one.arg for one in function.args.args), call.args, strict=False)]
-                given += [(one.arg or "", one.value) for one in call.keywords]
-                lines += _rate_lines(function, {name for name, value in given if _parts(value) & indices})
+    for call in ast.walk(loop):
+        if isinstance(call, ast.Call) and (function := functions.get(_callee(call))):
+            given = [*zip((one.arg for one in function.args.args if one.arg != "self"), call.args, strict=False)]
+            given += [(one.arg or "", one.value) for one in call.keywords]
+            lines += _rate_lines(function, {name for name, value in given if _parts(value) & indices})
     return lines
 
 

@@ -2,8 +2,10 @@
 
 import ast
 import sys
+import traceback
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -23,9 +25,20 @@ def find_line(finder: Finder, task: str = "") -> str:
     return ""
 
 
+def running_lines() -> Iterator[tuple[Path, ast.AST, int]]:
+    """Yield the file, its source and the present line for each caller in the user's code."""
+    for frame, line in list(traceback.walk_stack(None)):
+        is_isles = frame.f_globals.get("__name__", "").startswith("isles.")
+        if not is_isles and (path := _own_path(frame.f_code.co_filename)) and (tree := _parse(path)):
+            yield path, tree, line
+
+
 def _own_file(module: object) -> Path | None:
-    """Return a module's source file, unless it belongs to Python or an installed package."""
-    name = getattr(module, "__dict__", {}).get("__file__")  # a lazy module's `__getattr__` would import more
+    return _own_path(getattr(module, "__dict__", {}).get("__file__"))  # a lazy module's `__getattr__` would import more
+
+
+def _own_path(name: object) -> Path | None:
+    """Return a source file, unless it belongs to Python or an installed package."""
     if not isinstance(name, str) or not name.endswith(".py") or "-packages" in name:
         return None
     return None if Path(name).is_relative_to(Path(ast.__file__).parent) else Path(name)
@@ -33,8 +46,14 @@ def _own_file(module: object) -> Path | None:
 
 @cache
 def _first_line(finder: Finder, path: Path) -> int:
+    with suppress(RecursionError):
+        return min(finder(tree), default=0) if (tree := _parse(path)) else 0
+    return 0
+
+
+def _parse(path: Path) -> ast.AST | None:
     try:
         with warnings.catch_warnings(action="ignore"):  # the import has already shown them
-            return min(finder(ast.parse(path.read_bytes())), default=0)
+            return ast.parse(path.read_bytes())
     except OSError, SyntaxError, ValueError, RecursionError:  # the file may have changed since its import
-        return 0
+        return None

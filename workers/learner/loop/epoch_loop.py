@@ -11,7 +11,7 @@ from typing import Any, Final
 import torch
 
 from isles.proto.errors import ScriptError, UsageError
-from isles.workers.learner.checks.own_index import own_index_refusal
+from isles.workers.learner.checks.own_index import drawing_loop_refusal, own_index_refusal
 from isles.workers.learner.loop.batch_reader import divide
 from isles.workers.learner.loop.epoch_rows import Batch, DividedRows, OwnRows
 from isles.workers.learner.loop.length import ROUNDING, Length
@@ -116,6 +116,9 @@ class EpochLoop(RunLoop):
 
     def _begin_epoch(self, shown_length: int) -> None:
         self._show_length(shown_length)
+        for loader in self._loader.group:
+            loader.num_last_batches = 0
+        self.rates.begin_epoch(self._epoch)
         self._move_schedulers()
         self.end_batches()
 
@@ -162,6 +165,7 @@ class EpochLoop(RunLoop):
             self.end_batches()
         elif self._has_batches:
             if not self._count:
+                self._check_index()
                 self._end_shared_code()
                 self._rows.begin(self._sweep)
             ordinal = self._count - (self._is_pass_open and not self.passes.has_stepped)  # which it has only looked at
@@ -177,6 +181,11 @@ class EpochLoop(RunLoop):
                         "The script trains on shared loaders twice in an epoch. Use more epochs, zip the loaders, or "
                         "join their rows in a ConcatDataset."
                     )
+
+    def _check_index(self) -> None:
+        is_due = not self._num_epochs_run and self._watch is not None and self._watch.has_divided_epochs
+        if is_due and (refusal := drawing_loop_refusal()):
+            raise ScriptError(refusal)
 
     def _load(self, loader: ScriptLoader, ordinal: int) -> Any:
         try:
@@ -197,6 +206,8 @@ class EpochLoop(RunLoop):
             return False
         before, self._batch, passes = self._batch, self._rows.take(self._count), self.passes
         self._count, self._is_pass_open = self._count + 1, True
+        for loader in self._loader.group:
+            loader.num_last_batches += self._batch.position == self._num_batches - 1
         if self._is_enumerated:
             passes.is_cut |= self._batch.position != (before.position + 1) % self._num_batches and bool(
                 self._batch.position
@@ -205,6 +216,8 @@ class EpochLoop(RunLoop):
             is_last = not self._has_batch()  # so that `i + 1 == len(loader)` steps on the gradients that are left
             passes.is_cut |= is_last
             self._show_length(self._count * is_last)
+        if self.rates.timm:
+            self.rates.move_timm(self.step_number)
         self._move_schedulers()
         return True
 

@@ -100,6 +100,8 @@ class RunLoop(ABC):
         atexit.register(self.engine.close)
         self.passes = Passes(self.engine.options.optimizers, self.stated_accumulation)
         self.rates.begin_passes()
+        if self.length.kind == "epochs":
+            self.rates.follow_timm(self.own_numbers.start)
         return self._guarded()
 
     def _guarded(self) -> Iterator[int]:

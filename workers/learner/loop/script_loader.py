@@ -22,6 +22,8 @@ class ScriptLoader:
         """In the first shared loader, all of them."""
         self.shown_length = 0
         """What `len` gives in place of the loader's length, if not 0."""
+        self.num_last_batches = 0
+        """How many of this worker's batches in the epoch were the loader's last one, which may be short."""
         held = [name for name, one in getattr(original, "__dict__", {}).items() if isinstance(one, DataLoader)]
         self._attribute = held[0] if len(held) == 1 else ""
         if not (self._attribute or isinstance(original, DataLoader)):
@@ -51,6 +53,14 @@ class ScriptLoader:
         """The batches in Accelerate's optimizer step, or 0. It also steps where a worker's epoch ends."""
         num_steps: int = getattr(getattr(self.original, "gradient_state", None), "num_steps", 0)
         return num_steps if num_steps > 1 else 0
+
+    @property
+    def shown_share(self) -> float:
+        """The share of an epoch's rows that the `shown_length` batches have."""
+        base, length = self.base, len(self.original)
+        is_short = self.reads_rows_once and length > 1 and base.batch_size and not base.drop_last
+        missing = -len(cast(Sized, base.sampler)) % self.batch_size / self.batch_size if is_short else 0
+        return (self.shown_length - self.num_last_batches * missing) / (length - missing)
 
     def num_dealt(self, num_ranks: int) -> int:
         """Return how many of the loader's batches the ranks take at once, if each rank's loader has all rows."""

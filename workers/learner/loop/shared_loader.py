@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dis
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import repeat
+from types import FrameType
 from typing import Any
 
 import torch
@@ -34,6 +37,15 @@ class SharedLoader:
 
     def __len__(self) -> int:
         return (torch.is_grad_enabled() and self.script_loader.shown_length) or len(self.script_loader.original)
+
+    @property
+    def dataset(self) -> Any:
+        """The script's. After this worker's batches, `/ len(loader.dataset)` divides by their rows instead."""
+        loader = self.script_loader
+        dataset = loader.original.dataset
+        if torch.is_grad_enabled() and loader.shown_length and _divides_by_length(sys._getframe(1)):  # noqa: SLF001
+            return range(max(1, round(len(dataset) * loader.shown_share)))
+        return dataset
 
     def __iter__(self) -> Iterator[Any]:
         return _Batches(self._loads(), self)
@@ -73,6 +85,16 @@ class _Batches(Iterator[Any]):
                 "The shared loader has no more batches for this worker, which gets only some of an epoch's. Write "
                 "`for batch in loader`, in place of a loop over its length that calls `next`."
             ) from None
+
+
+def _divides_by_length(frame: FrameType) -> bool:
+    """Return whether the attribute that a frame is reading goes only into `/ len(...)`. Others need the real one."""
+    code = list(dis.get_instructions(frame.f_code))
+    match [one for one in code if one.offset > frame.f_lasti]:
+        case [call, use, *_] if call.opname == "CALL" and use.opname == "BINARY_OP" and use.argrepr in ("/", "/="):
+            starts = [one.positions and one.positions[::2] for one in code if one.argval == "len" or one is call]
+            return starts.count(call.positions and call.positions[::2]) > 1  # the call begins with that name
+    return False
 
 
 def own_loads(loader: ScriptLoader) -> Iterator[Load]:

@@ -135,6 +135,8 @@ class WholeEpochLoop(RunLoop):
         self._epoch, self._loader.position = epoch, (0, 0)
         self._num_begun += 1
         self._meter.begin(self._epochs.epoch_steps)
+        self.rates.begin_epoch(epoch)
+        self.rates.move_timm(self.step_number)
         self._set_rates()
 
     def _end(self, before: list[torch.Tensor] | None) -> None:
@@ -149,7 +151,8 @@ class WholeEpochLoop(RunLoop):
         self.end_turn()
         self.end_epoch()
         if not self._is_last:
-            self._changes.end_epoch(self._epoch, checks_rate=self.rates.is_hand_set and not self.rates.is_cooling)
+            checks_rate = self.rates.is_hand_set and not (self.rates.is_cooling or self.rates.timm)
+            self._changes.end_epoch(self._epoch, checks_rate=checks_rate)
         start = (self._epoch - self.length.numbers.start) * EPOCH_WORK
         for call in engine.around_batches:
             call(start, start + EPOCH_WORK)
@@ -182,6 +185,7 @@ class WholeEpochLoop(RunLoop):
         self._stepped.add(index)
         if index == self._closing:
             self._stepped.clear()
+            self.rates.move_timm(self.step_number)  # which the script's next call is compared with
             self._count_step()
             self._set_rates()
 

@@ -21,6 +21,7 @@ from isles.workers.learner.rates.schedulers import (
     rate_share,
     restore_rates,
 )
+from isles.workers.learner.rates.timm_schedulers import TimmScheduler, find_timm_schedulers, is_timm_scheduler
 
 OWN_STEPS: Final = "own"
 """The value of `scheduler_steps` with which the script steps its schedulers itself."""
@@ -40,13 +41,16 @@ class ScriptRates:
         self.is_own = isinstance(steps, str) and steps == OWN_STEPS
         listed = scheduler if isinstance(scheduler, list | tuple) else [] if scheduler is None else [scheduler]
         self.given = [] if self.is_own else [_unwrap(one) for one in listed]
-        self._uncounted = [one for one in self.given if not follows_metric(one)] if steps is None else []
+        uncounted = [one for one in self.given if not follows_metric(one)] if steps is None else []
+        self._needs_passes = bool(uncounted)
+        self._uncounted = [one for one in uncounted if not is_timm_scheduler(type(one))]
         self._counted = [] if self.is_own or steps is None else _with_counts(self.given, steps)
         self.is_hand_set = not (self.is_own or self._counted or self._uncounted)
         """Whether a change of the rate would come from code that isles does not know."""
         self.driven: dict[DrivenScheduler, int] = {}
         """The schedulers with a length, and that length."""
         self.called: list[CalledScheduler] = []
+        self.timm: list[TimmScheduler] = []
         self.make_called: Callable[[Any, dict[DrivenScheduler, int]], CalledScheduler] = CalledScheduler
         self.is_cooling = False
         """Whether a cooldown lowers a rate that no scheduler with a length sets."""
@@ -63,7 +67,7 @@ class ScriptRates:
 
     def prepare(self, *, has_passes: bool, is_alone: bool) -> dict[str, str]:
         """Note the schedulers' state before the join, and return the schedule's fingerprints."""
-        if self._uncounted and not has_passes:
+        if self._needs_passes and not has_passes:
             raise ConfigError(
                 f"A loop around learner.step needs scheduler_steps. Pass {LENGTH}, or loop over learner.steps or "
                 "learner.epochs."
@@ -120,6 +124,20 @@ class ScriptRates:
         for scheduler in self.called:
             scheduler.attach()
 
+    def follow_timm(self, first_epoch: int) -> None:
+        """Find timm's schedulers, which the script need not pass. They give a worker that joins late its rate."""
+        if self.is_hand_set:
+            self.timm = [TimmScheduler(one, first_epoch) for one in find_timm_schedulers(self.optimizers)]
+            self._joining_readings *= not self.timm
+
+    def begin_epoch(self, epoch: int) -> None:
+        for scheduler in self.timm:
+            scheduler.begin_epoch(epoch)
+
+    def move_timm(self, step: int) -> None:
+        for scheduler in self.timm:
+            scheduler.move_to(step)
+
     def begin_pass(self, place: Place | None) -> None:
         """Set the rates of the next pass. Without `called` schedulers, it needs no `place`."""
         for scheduler in self.called:
@@ -145,6 +163,8 @@ class ScriptRates:
         for scheduler in self.called:
             restore_rates(scheduler.optimizer)
             scheduler.detach()
+        while self.timm:
+            self.timm.pop().detach()
 
     def share(self) -> float | None:
         """Return the `rate_share` that the other workers may take over, or compare with theirs."""

@@ -1,10 +1,12 @@
 """A rate or a save by this worker's index in a shared epoch is found before the run starts."""
 
 import ast
+import runpy
+from types import SimpleNamespace
 
 import pytest
 
-from isles.workers.learner.checks.own_index import indexed_rate_lines, last_batch_save_lines
+from isles.workers.learner.checks.own_index import drawing_loop_refusal, indexed_rate_lines, last_batch_save_lines
 
 SCRIPT = """def adjust(optimizer, position, note=0):
     optimizer.param_groups[0]['lr'] = 1 - position
@@ -39,3 +41,32 @@ def test_only_what_follows_the_workers_own_index_is_found(line, found):
 
     assert find("enumerate(tqdm(loader))") == found
     assert find("learner.enumerate(loader)") == find("enumerate(other)") == ([], [])
+
+
+ENGINE = """def train(loader, epoch):
+    for i, batch in {batches}:
+        if i % 2 == 0:
+            schedule.adjust(None, {position})
+        return batch
+"""
+
+
+@pytest.mark.parametrize(
+    ("batches", "position", "is_refused"),
+    [
+        ("enumerate(one for one in loader)", "epoch + i / 10", True),
+        ("enumerate(loader)", "epoch, note=i", False),
+        ("learner.enumerate(loader)", "epoch + i / 10", False),
+    ],
+)
+def test_the_loop_that_draws_a_batch_is_followed_into_other_modules(
+    tmp_path, monkeypatch, batches, position, is_refused
+):
+    monkeypatch.setattr(
+        "isles.workers.learner.checks.own_index.find_line",
+        lambda finder: finder(ast.parse(SCRIPT.format(batches="()", line=""))),
+    )
+    (path := tmp_path / "engine.py").write_text(ENGINE.format(batches=batches, position=position))
+    other = SimpleNamespace(enumerate=enumerate, adjust=lambda *_, **__: None)
+    train = runpy.run_path(str(path), {"learner": other, "schedule": other})["train"]
+    assert ("engine.py:2 sets the learning rate" in train(iter(drawing_loop_refusal, None), 0)) == is_refused
