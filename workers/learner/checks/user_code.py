@@ -51,6 +51,7 @@ def _first_line(finder: Finder, path: Path) -> int:
     return 0
 
 
+@cache
 def _parse(path: Path) -> ast.AST | None:
     try:
         with warnings.catch_warnings(action="ignore"):  # the import has already shown them

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import dis
-import sys
+import ast
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from itertools import repeat
-from types import FrameType
 from typing import Any
 
 import torch
 
 from isles.proto.errors import UsageError
+from isles.workers.learner.checks.user_code import running_lines
 from isles.workers.learner.loop.script_loader import ScriptLoader
 
 type Load = Callable[[], Any]
@@ -43,7 +42,7 @@ class SharedLoader:
         """The script's. After this worker's batches, `/ len(loader.dataset)` divides by their rows instead."""
         loader = self.script_loader
         dataset = loader.original.dataset
-        if torch.is_grad_enabled() and loader.shown_length and _divides_by_length(sys._getframe(1)):  # noqa: SLF001
+        if torch.is_grad_enabled() and loader.shown_length and _is_divisor():
             return range(max(1, round(len(dataset) * loader.shown_share)))
         return dataset
 
@@ -87,14 +86,23 @@ class _Batches(Iterator[Any]):
             ) from None
 
 
-def _divides_by_length(frame: FrameType) -> bool:
-    """Return whether the attribute that a frame is reading goes only into `/ len(...)`. Others need the real one."""
-    code = list(dis.get_instructions(frame.f_code))
-    match [one for one in code if one.offset > frame.f_lasti]:
-        case [call, use, *_] if call.opname == "CALL" and use.opname == "BINARY_OP" and use.argrepr in ("/", "/="):
-            starts = [one.positions and one.positions[::2] for one in code if one.argval == "len" or one is call]
-            return starts.count(call.positions and call.positions[::2]) > 1  # the call begins with that name
-    return False
+def _is_divisor() -> bool:
+    """Return whether the script's present line reads `.dataset` only in `/ len(...)`. Others need the real one."""
+    _, tree, line = next(running_lines(), (None, None, 0))
+    return tree is not None and line in _divisor_lines(tree)
+
+
+@cache
+def _divisor_lines(tree: ast.AST) -> set[int]:
+    divisors = set[ast.AST]()
+    for node in ast.walk(tree):
+        match node:
+            case ast.BinOp(op=ast.Div(), right=ast.Call(ast.Name("len"), [one])):
+                divisors.add(one)
+            case ast.AugAssign(op=ast.Div(), value=ast.Call(ast.Name("len"), [one])):
+                divisors.add(one)
+    uses = {one for one in ast.walk(tree) if isinstance(one, ast.Attribute) and one.attr == "dataset"}
+    return {one.lineno for one in uses & divisors} - {one.lineno for one in uses - divisors}
 
 
 def own_loads(loader: ScriptLoader) -> Iterator[Load]:
