@@ -149,7 +149,7 @@ def test_floats_that_are_rounded_or_augmented_are_not_refused(join):
 
 def test_a_run_whose_sample_has_no_floats_admits_any(join, monkeypatch):
     with monkeypatch.context() as earlier:
-        earlier.setattr("isles.workers.learner.data.leased_batches.sample_data", lambda _: {"length": "100"})
+        earlier.setattr("isles.workers.learner.data.data_comparison.sample_data", lambda _: {"length": "100"})
         join(net(), list(POINTS))
     assert join(net(), list(TARGETS)) == []
 
@@ -231,7 +231,7 @@ def test_another_rope_is_refused(join):
 @pytest.mark.parametrize("is_run_private", [False, True])
 def test_private_rows_are_not_sampled(join, is_run_private, monkeypatch):
     join(net(), private_data=is_run_private, corpus_digest="a")
-    monkeypatch.setattr("isles.workers.learner.data.leased_batches.sample_data", lambda _: pytest.fail("sampled"))
+    monkeypatch.setattr("isles.workers.learner.data.data_comparison.sample_data", lambda _: pytest.fail("sampled"))
     assert join(net(), ROWS, private_data=not is_run_private, corpus_digest="b") == []
 
 

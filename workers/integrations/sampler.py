@@ -117,13 +117,13 @@ class LeasedSampler(Sampler[list[int]]):
                 raise UsageError("learner.step() does not record the data position. Call sampler.step() instead.")
 
     def _await_work(self) -> bool:
-        learner = self._learner
+        engine = self._learner.engine
         while True:
             self._leased.await_data()
-            if not learner.budget_reached:
-                return not learner.stop_requested
-            learner.engine.session.await_peers()  # they may have reached the budget during the wait for data
-            if learner.budget_reached:
+            if not engine.view.budget_reached:  # `Learner.budget_reached` may ask for a step that has no data
+                return not engine.stop_requested
+            engine.session.await_peers()  # they may have reached the budget during the wait for data
+            if engine.view.budget_reached:
                 return False
 
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:

@@ -23,7 +23,7 @@ def read(folder, form):
     job, seen = Job(form), []
     with run(folder) as arguments, job.join(**arguments) as learner:
         documents = RankDocuments(learner.data_rank, learner.data_world_size)
-        documents.stream = LeasedStream(learner, StreamFiles([StreamSource(8, read_file)]))
+        documents.stream = LeasedStream(learner.engine, StreamFiles([StreamSource(8, read_file)]))
         batches = iter(documents)
         for _ in range(4):
             seen += documents.take_step(batches, DEALT_DOCUMENTS // 2 * (5 if learner.data_rank else 1))

@@ -77,7 +77,7 @@ def share(cluster, stream, count):
     with cluster.make("a") as first, cluster.make("b") as second:
         learners = first.learner, second.learner
         until(lambda: all(one.workload and one.workload.num_peers for one in learners), "the workers to meet")
-        streams = [LeasedStream(learner, DividedStream(stream).files()) for learner in learners]
+        streams = [LeasedStream(learner.engine, DividedStream(stream).files()) for learner in learners]
         for leased in streams * (count // 8):
             leased.read_ahead(4)
             seen += map(plain, leased.draw(4))

@@ -38,7 +38,7 @@ def rows(num_files):
 
 
 def leased(toy, stream):
-    return LeasedStream(toy.learner, DividedStream(stream).files())
+    return LeasedStream(toy.learner.engine, DividedStream(stream).files())
 
 
 def train(stream, count):
