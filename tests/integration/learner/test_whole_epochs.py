@@ -329,7 +329,7 @@ def test_a_rate_for_the_next_epoch_is_refused(loop_cluster):
 def test_a_call_that_changes_the_model_in_a_single_epoch_is_refused(loop_cluster, monkeypatch):
     monkeypatch.setattr(
         "isles.workers.learner.checks.epoch_changes.find_line",
-        lambda finder: "train.py:7" * (finder.__name__ == "single_epoch_lines"),
+        lambda finder: "train.py:7" * (getattr(finder, "func", finder).__name__ == "single_epoch_lines"),
     )
     script = Script(loop_cluster)
     with pytest.raises(ScriptError, match=r"Epoch 2 has changed 0\.weight\.requires_grad, and train\.py:7"):

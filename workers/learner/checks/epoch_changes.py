@@ -2,7 +2,8 @@
 
 import ast
 from collections.abc import Iterator, Sequence
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from torch import nn
 from torch.optim import Optimizer
@@ -43,9 +44,11 @@ class EpochChanges:
                 f"The script sets the learning rate at the end of epoch {epoch}, but the next epoch goes to another "
                 f"worker. {REMEDY}"
             )
-        if changed := [name for name, one in self._read_settings().items() if one != self._settings.get(name)]:
+        before, self._settings = self._settings, self._read_settings()
+        changed = [name for name, one in self._settings.items() if one != before.get(name)]
+        if changed and (line := find_line(partial(single_epoch_lines, epoch=epoch))):
             raise ScriptError(
-                f"Epoch {epoch} has changed {changed[0]}, and {self._line} acts in single epochs, each of which goes "
+                f"Epoch {epoch} has changed {changed[0]}, and {line} acts in single epochs, each of which goes "
                 f"to only one worker. {REMEDY}"
             )
 
@@ -63,15 +66,21 @@ class EpochChanges:
         }
 
 
-def single_epoch_lines(tree: ast.AST) -> list[int]:
-    """Return the lines of tests such as `if epoch == 5`."""
-    return [branch.lineno for loop, branch in _branches(tree) if _is_single(loop, branch.test)]
+def single_epoch_lines(tree: ast.AST, epoch: int | None = None) -> list[int]:
+    """Return the lines of tests such as `if epoch == 5`, or of those that may pick this `epoch`."""
+    lines = []
+    for loop, branch in _branches(tree):
+        others = {leaf for one in _comparisons(loop, branch.test) for leaf in _leaves(one)} - {ast.unparse(loop.target)}
+        may_pick = epoch is None or not all(map(str.isdigit, others)) or {str(epoch), str(epoch + 1)} & others
+        if may_pick and _is_single(loop, branch.test):
+            lines.append(branch.lineno)
+    return lines
 
 
 def changing_lines(tree: ast.AST) -> list[int]:
     """Return the lines that change a value for later epochs: in only some of them, or from its earlier value."""
     writes = rate_writes(list(ast.walk(tree)))
-    found: list[ast.stmt | ast.expr] = []
+    found: list[Any] = []
     for loop, branch in _branches(tree):
         inside = [node for statement in branch.body for node in ast.walk(statement)]
         rates, tests = [one for one in writes if one in inside], _comparisons(loop, branch.test)
@@ -79,16 +88,29 @@ def changing_lines(tree: ast.AST) -> list[int]:
             found += rates
         if _is_single(loop, branch.test):
             other = [node for statement in branch.orelse for node in ast.walk(statement)]
+            other += [one for one in ast.walk(loop) if one not in inside]
             read = _texts([one for one in ast.walk(tree) if one not in inside], ast.Load) - _texts(other, ast.Store)
-            stores = [one for one in inside if isinstance(one, ast.expr) and _is_used(one, ast.Store)]
+            targets = [target for one in inside for target in _targets(one)]
+            stores = [one for target in targets for one in ast.walk(target) if _is_used(one, ast.Store)]
             found += [one for one in stores if isinstance(one, ast.Attribute) or ast.unparse(one) in read]
     for loop in _loops(tree):
         nodes = list(ast.walk(loop))
-        scaled = [one for one in nodes if isinstance(one, ast.AugAssign) and isinstance(one.op, ast.Mult | ast.Div)]
-        fresh = _texts([one for one in nodes if all(one is not other.target for other in scaled)], ast.Store)
-        lasting = [one for one in scaled if isinstance(one.target, ast.Name) or one in writes]
-        found += [one for one in lasting if ast.unparse(one.target) not in fresh]
+        scaled = {_targets(one)[0]: one for one in nodes if _scales_its_target(one)}
+        fresh = _texts([one for one in nodes if one not in scaled], ast.Store)
+        lasting = [target for target, one in scaled.items() if isinstance(target, ast.Name) or one in writes]
+        found += [one for one in lasting if ast.unparse(one) not in fresh]
     return [one.lineno for one in found]
+
+
+def _targets(node: ast.AST) -> list[ast.expr]:
+    return node.targets if isinstance(node, ast.Assign) else [node.target] if isinstance(node, ast.AugAssign) else []
+
+
+def _scales_its_target(node: ast.AST) -> bool:
+    if isinstance(node, ast.Assign) and isinstance(value := node.value, ast.BinOp):
+        operands = map(ast.unparse, (value.left, value.right))
+        return isinstance(value.op, ast.Mult | ast.Div) and ast.unparse(node.targets[0]) in operands
+    return isinstance(node, ast.AugAssign) and isinstance(node.op, ast.Mult | ast.Div)
 
 
 def _loops(tree: ast.AST) -> list[ast.For]:
@@ -101,9 +123,13 @@ def _range_of(loop: ast.For) -> list[ast.expr]:
 
 
 def _branches(tree: ast.AST) -> Iterator[tuple[ast.For, ast.If]]:
-    """Yield the `if` statements on the epoch's variable, also in the module's functions."""
+    """Yield the `if` statements on the epoch's variable, also in those functions that the module uses."""
+    used = {text.rpartition(".")[2] for text in _texts(list(ast.walk(tree)), ast.Load)}
+    unused = [one for one in ast.iter_child_nodes(tree) if isinstance(one, ast.FunctionDef) and one.name not in used]
     for loop in _loops(tree):
-        yield from ((loop, one) for one in ast.walk(tree) if isinstance(one, ast.If) and _comparisons(loop, one.test))
+        skipped = {node for one in unused if loop not in ast.walk(one) for node in ast.walk(one)}
+        branches = (one for one in ast.walk(tree) if isinstance(one, ast.If) and one not in skipped)
+        yield from ((loop, one) for one in branches if _comparisons(loop, one.test))
 
 
 def _comparisons(loop: ast.For, test: ast.expr) -> list[ast.Compare]:
@@ -118,7 +144,8 @@ def _is_single(loop: ast.For, test: ast.expr) -> bool:
         last.add(str(stop.value - 1))
     picks = [one for one in _comparisons(loop, test) if _has([one], ast.Eq, ast.In) and not _has([one], ast.Mod)]
     others = [_leaves(one) - {ast.unparse(loop.target), "1"} for one in picks]
-    return not _has([test], ast.Or) and any(not (one and one <= last) for one in others)
+    is_mixed = isinstance(test, ast.BoolOp) and isinstance(test.op, ast.Or) and len(picks) < len(test.values)
+    return not is_mixed and any(not (one and one <= last) for one in others)
 
 
 def _has(trees: Sequence[ast.AST], *kinds: type[ast.AST]) -> bool:

@@ -65,7 +65,8 @@ def last_batch_save_lines(tree: ast.AST) -> list[int]:
         branch.lineno
         for loop, indices, lengths in _enumerations(tree)
         for branch in ast.walk(loop)
-        if isinstance(branch, ast.If) and any(_callee(one) == "state_dict" for one in ast.walk(branch))
+        if isinstance(branch, ast.If) and "step" not in map(_callee, ast.walk(branch))  # which ends an accumulation
+        if any(_callee(one) == "state_dict" or "save" in _callee(one) for one in ast.walk(branch))
         for test in ast.walk(branch.test)
         if isinstance(test, ast.Compare) and isinstance(test.ops[0], ast.Eq | ast.GtE)
         if _parts(test) & indices and _parts(test) & lengths and "%" not in ast.unparse(test)

@@ -258,7 +258,7 @@ class EpochLoop(RunLoop):
 
     def _show_length(self, length: int) -> None:
         for loader in self._loader.group:
-            loader.shown_length = length
+            loader.shown_length, loader.is_in_pass = length, self._is_pass_open
 
     def index_in_epoch(self, own: int) -> int:
         """See `Learner.enumerate`. `own` is the index that Python's would give."""

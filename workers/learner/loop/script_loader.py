@@ -22,6 +22,8 @@ class ScriptLoader:
         """In the first shared loader, all of them."""
         self.shown_length = 0
         """What `len` gives in place of the loader's length, if not 0."""
+        self.is_in_pass = False
+        """Whether the script is still at work on the last of those batches."""
         self.num_last_batches = 0
         """How many of this worker's batches in the epoch were the loader's last one, which may be short."""
         held = [name for name, one in getattr(original, "__dict__", {}).items() if isinstance(one, DataLoader)]

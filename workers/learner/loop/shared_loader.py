@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import ast
 from collections.abc import Callable, Iterator
-from functools import cache, partial
+from functools import partial
 from itertools import repeat
 from typing import Any
 
 import torch
 
 from isles.proto.errors import UsageError
-from isles.workers.learner.checks.user_code import running_lines
+from isles.workers.learner.loop.length_uses import length_uses
 from isles.workers.learner.loop.script_loader import ScriptLoader
 
 type Load = Callable[[], Any]
@@ -35,16 +34,13 @@ class SharedLoader:
         vars(self).update(script_loader=loader, _find_loop=find_loop)
 
     def __len__(self) -> int:
-        return (torch.is_grad_enabled() and self.script_loader.shown_length) or len(self.script_loader.original)
-
-    @property
-    def dataset(self) -> Any:
-        """The script's. After this worker's batches, `/ len(loader.dataset)` divides by their rows instead."""
         loader = self.script_loader
-        dataset = loader.original.dataset
-        if torch.is_grad_enabled() and loader.shown_length and _is_divisor():
-            return range(max(1, round(len(dataset) * loader.shown_share)))
-        return dataset
+        uses = length_uses() if loader.shown_length else {"factor"}
+        if loader.is_in_pass:  # so that `i + 1 == len(loader)` steps on the gradients that are left
+            is_own = uses == {"comparison"}
+        else:
+            is_own = "factor" not in uses and (torch.is_grad_enabled() or "divisor" in uses)
+        return loader.shown_length if is_own else len(loader.original)
 
     def __iter__(self) -> Iterator[Any]:
         return _Batches(self._loads(), self)
@@ -62,7 +58,12 @@ class SharedLoader:
         yield from self._find_loop().batches(loader)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "script_loader").original, name)
+        """After this worker's batches, `/ len(loader.dataset)` divides by their rows. So does that of `sampler`."""
+        loader = object.__getattribute__(self, "script_loader")
+        value, is_after = getattr(loader.original, name), loader.shown_length and not loader.is_in_pass
+        if name in ("dataset", "sampler") and is_after and length_uses(name) == {"divisor"}:
+            return range(max(1, round(len(value) * loader.shown_share)))
+        return value
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self.script_loader.original, name, value)
@@ -84,25 +85,6 @@ class _Batches(Iterator[Any]):
                 "The shared loader has no more batches for this worker, which gets only some of an epoch's. Write "
                 "`for batch in loader`, in place of a loop over its length that calls `next`."
             ) from None
-
-
-def _is_divisor() -> bool:
-    """Return whether the script's present line reads `.dataset` only in `/ len(...)`. Others need the real one."""
-    _, tree, line = next(running_lines(), (None, None, 0))
-    return tree is not None and line in _divisor_lines(tree)
-
-
-@cache
-def _divisor_lines(tree: ast.AST) -> set[int]:
-    divisors = set[ast.AST]()
-    for node in ast.walk(tree):
-        match node:
-            case ast.BinOp(op=ast.Div(), right=ast.Call(ast.Name("len"), [one])):
-                divisors.add(one)
-            case ast.AugAssign(op=ast.Div(), value=ast.Call(ast.Name("len"), [one])):
-                divisors.add(one)
-    uses = {one for one in ast.walk(tree) if isinstance(one, ast.Attribute) and one.attr == "dataset"}
-    return {one.lineno for one in uses & divisors} - {one.lineno for one in uses - divisors}
 
 
 def own_loads(loader: ScriptLoader) -> Iterator[Load]:

@@ -25,6 +25,8 @@ def parse(body, stop="args.epochs"):
         f"if epoch < 5: {RATE} = epoch / 50",
         f"{RATE} *= 0.9",
         "decay *= 0.9",
+        f"{RATE} = {RATE} * 0.9",
+        "if epoch == 3 or epoch == 30: model.head.requires_grad = False",
     ],
 )
 def test_a_change_that_later_epochs_need_is_found(body):
@@ -45,6 +47,9 @@ def test_a_change_that_later_epochs_need_is_found(body):
         f"{RATE} = 0.1\nif epoch < 5: {RATE} = epoch / 50",
         f"{RATE} = 0.1\nif epoch >= 5: {RATE} *= 0.1",
         "total = evaluate()\ntotal /= len(loader)",
+        "if epoch == 0: print(sum(p.numel() for p in model.parameters()))\nnorms = [p.norm() for p in weights]",
+        "if epoch == 0:\n    with open(log) as decay: decay.write(header)",
+        "if epoch in (3, 6): path = name(epoch)\npath = 'last.pt'\ntorch.save(model, path)",
     ],
 )
 def test_a_value_that_follows_from_the_epoch_is_allowed(body):
@@ -57,3 +62,17 @@ def test_a_value_that_follows_from_the_epoch_is_allowed(body):
 )
 def test_the_last_epoch_is_no_single_one(test, stop, is_single):
     assert bool(single_epoch_lines(parse(f"if {test}: freeze()", stop))) == is_single
+
+
+def test_a_test_of_one_epoch_explains_no_change_in_another():
+    tree = parse("if epoch == 0: print('start')")
+    assert [bool(single_epoch_lines(tree, epoch)) for epoch in (0, 5)] == [True, False]
+
+
+def test_a_function_that_is_never_called_changes_nothing():
+    helper = f"def adjust(epoch):\n    if epoch == 30: {RATE} = 0.01\n"
+    found = [
+        changing_lines(ast.parse(f"{helper}for epoch in learner.epochs(9): {one}(epoch)"))
+        for one in ("print", "adjust")
+    ]
+    assert found == [[], [2]]

@@ -1,7 +1,7 @@
 """A rate or a save by this worker's index in a shared epoch is found before the run starts."""
 
 import ast
-import runpy
+from importlib.util import module_from_spec, spec_from_file_location
 from types import SimpleNamespace
 
 import pytest
@@ -68,5 +68,20 @@ def test_the_loop_that_draws_a_batch_is_followed_into_other_modules(
     )
     (path := tmp_path / "engine.py").write_text(ENGINE.format(batches=batches, position=position))
     other = SimpleNamespace(enumerate=enumerate, adjust=lambda *_, **__: None)
-    train = runpy.run_path(str(path), {"learner": other, "schedule": other})["train"]
-    assert ("engine.py:2 sets the learning rate" in train(iter(drawing_loop_refusal, None), 0)) == is_refused
+    engine = module_from_spec(spec := spec_from_file_location("engine", path))
+    engine.learner = engine.schedule = other
+    spec.loader.exec_module(engine)
+    assert ("engine.py:2 sets the learning rate" in engine.train(iter(drawing_loop_refusal, None), 0)) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("test", "call", "is_refused"),
+    [
+        ("i == len(loader) - 1", "torch.save(model, path)", True),
+        ("i == len(loader) - 1", "save_checkpoint(model)", True),
+        ("(i + 1) % 4 == 0 or i + 1 == len(loader)", "optimizer.step(); save(model)", False),
+    ],
+)
+def test_a_save_is_refused_if_only_the_last_batch_reaches_it(test, call, is_refused):
+    source = f"loader = learner.share(loader)\nfor i, batch in enumerate(loader):\n    if {test}: {call}"
+    assert bool(last_batch_save_lines(ast.parse(source))) == is_refused
