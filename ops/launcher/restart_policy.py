@@ -371,6 +371,7 @@ class RestartPolicy:
                 if child.role == "evaluator":
                     child.failure = f"{child.name} failed in the last validation ({describe_exit(code)})"
                 child.record_crash(code, event.message)
+            if self.status == "finished" and code:
                 child.fail_if_refused(event.kind)  # in a worker's last check, or an evaluator's first
         elif code == 0 and child.role in DISPENSABLE:
             # A worker that is asked to leave also exits with 0. The run's progress decides whether it restarts.

@@ -45,7 +45,7 @@ from isles.ops.monitor.crashes import crash_findings
 from isles.ops.monitor.health import automatic_cycle_seconds
 from isles.ops.monitor.processes import departed
 from isles.ops.processes.activities import FIRST, SCRIPT, activity_after
-from isles.ops.processes.child import DISPENSABLE, Child, describe_exit
+from isles.ops.processes.child import DISPENSABLE, REFUSED_FOR, Child, describe_exit
 from isles.ops.processes.child_process import ChildProcess, hash_seed_variable
 from isles.ops.processes.error_events import ErrorReader, ProcessError, has_own_error
 from isles.ops.processes.worker_script import WorkerScriptProcess
@@ -322,8 +322,9 @@ class Supervisor:
             if code is not None:
                 process = self._running.pop(name)
                 process.close()
-                was_given_up = bool(self._policy.children[name].failure)  # it may have been killed after its error
-                error = self._errors[name].error() if has_own_error(code) or was_given_up else ProcessError()
+                error = self._errors[name].error() if code else ProcessError()
+                if not (has_own_error(code) or error.kind in REFUSED_FOR):  # a signal may overtake a refusal's exit
+                    error = ProcessError()
                 if isinstance(process, RemoteWorker) and process.is_lost:
                     error = ProcessError(LOST)
                 events.append(ChildExited(name, code, error.text, error.kind))

@@ -535,12 +535,13 @@ def test_a_model_that_the_run_cannot_follow_fails_the_run_without_a_restart() ->
 
 @pytest.mark.parametrize("error", ["ScriptError", "ManifestError"])
 @pytest.mark.parametrize("seconds", [0, DRAIN_SECONDS], ids=["leaving", "terminated"])
-def test_a_refusal_fails_the_run_even_after_the_budget(harness: Harness, error: str, seconds: float) -> None:
+@pytest.mark.parametrize("code", [1, -15], ids=["its own exit", "overtaken by SIGTERM"])
+def test_a_refusal_fails_the_run_even_after_the_budget(harness: Harness, error: str, seconds: float, code) -> None:
     harness.observes(1.0)
     harness.exits("eu-0", 0)
     harness.wait(seconds)
     assert harness.policy.status == ("finished" if seconds else None)
-    assert Start("us-0") not in harness.handle(ChildExited("us-0", 1, "It is wrong.", error))
+    assert Start("us-0") not in harness.handle(ChildExited("us-0", code, "It is wrong.", error))
     assert (harness.policy.status, harness.policy.culprit) == ("failed", "us-0")
 
 
