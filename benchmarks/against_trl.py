@@ -4,8 +4,6 @@ Each trainer runs alone in a new process, on the CPU and in fp32 arithmetic. Mem
 process, including its libraries. The worker runs without a broker; fine_tuning.py measures what a run adds.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import resource

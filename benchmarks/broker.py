@@ -11,8 +11,6 @@ runs; above 1 is faster. As in training, each payload is deleted before later on
 so each needs new disk space. Exits with 0 if all targets are met, otherwise 1. --short is a smoke test.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

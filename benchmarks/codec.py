@@ -18,8 +18,6 @@ Exits with 0 if every step codec stays within 1.04 times its entropy and meets b
 is a smoke test.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

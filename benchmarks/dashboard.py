@@ -10,8 +10,6 @@ dead worker  From a learner's last heartbeat, the earliest moment of its death, 
 viewers      CPU time of the broker and the dashboard while one client, and then many, poll as the page does.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

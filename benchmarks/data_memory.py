@@ -8,8 +8,6 @@ With --model, the rate is compared with a loop that only calls the tokenizer, on
 Exits with 1 if the peak grows by more than 5 % of the added data.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -13,8 +13,6 @@ it says nothing about a GPU's speed. --commit runs this same program on the code
     loss               of the last step, to compare commits
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

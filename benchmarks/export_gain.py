@@ -6,8 +6,6 @@ The base is first saved in bf16. Each mode trains in one process at its default 
 by transformers and evaluated in fp32, so that only the rounding of the weights counts.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

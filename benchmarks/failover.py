@@ -11,8 +11,6 @@ PostgreSQL and SeaweedFS must be installed. They run on this machine and share i
 which use default settings. Exits with 0 if both targets are met, otherwise 1. --short is a smoke test.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import signal

@@ -18,8 +18,6 @@ loss           final validation loss, relative to the fault-free run
 Exits with 0 if nothing was lost and all targets are met, otherwise 1. --short is a smoke test.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -3,8 +3,6 @@
 Both use one thread; the broker and the outer run beside the worker. The plain loop runs before and after the worker.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

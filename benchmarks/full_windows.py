@@ -7,8 +7,6 @@ process has keys and default settings, but no congestion window, so each sender 
 long, fast link. Exits with 0 if both processes stay below their limit in docker-compose.yml, otherwise 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import sys

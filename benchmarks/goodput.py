@@ -12,8 +12,6 @@ the measured merged tokens per second.
 Exits with 0 if prediction and measurement differ by at most three percentage points, otherwise 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

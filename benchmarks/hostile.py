@@ -27,8 +27,6 @@ Exits with 0 if no attack raises the loss by more than 5 % under `sync.bounded_i
 default screening clips or rejects an honest contribution.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import math

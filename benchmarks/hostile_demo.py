@@ -25,8 +25,6 @@ Exits with 0 if all runs reach their budget, no attack raises the validation los
 no honest contribution is rejected, otherwise 1. --short is a smoke test.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

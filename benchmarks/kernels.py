@@ -13,8 +13,6 @@ Times are seconds per 10^9 Gaussian values, and ratios are medians over the repe
 can double single times, so the last column compares the best time on one core and on two. Needs Linux and two cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

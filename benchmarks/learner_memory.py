@@ -13,8 +13,6 @@ given in float32 copies of the model. The limit is two fragments plus:
 Exits with 0 if every rule stays within its limit, otherwise 1. --short is a smoke test.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess
@@ -53,8 +51,8 @@ def train(arguments: argparse.Namespace) -> None:
     import torch
     from torch import nn
 
+    from isles import Learner
     from isles.proto.run.record import Budget, SyncSettings
-    from isles.workers.learner import Learner
 
     torch.set_num_threads(1)
     torch.manual_seed(arguments.seed)

@@ -8,8 +8,6 @@ with the command that `isles doctor` prints. Exits with 0 if both directions mee
 A short run is not judged.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import subprocess

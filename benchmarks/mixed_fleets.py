@@ -7,8 +7,6 @@ time, so that two cores suffice. A fleet gets the budget of its fast workers. If
 it runs again with a larger budget, which shows whether it reaches the same loss sooner.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

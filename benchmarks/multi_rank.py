@@ -14,8 +14,6 @@ of a shard, five copies of the rank's part of a fragment, and one fragment for a
 Exits with 0 if all targets are met, otherwise 1. Throughput needs an idle machine; on a busy one, use --only memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -7,8 +7,6 @@ learners, the outer and an evaluator are synthetic. The commands are real proces
 ages take turns, so that both meet the same load on the machine. Exits with 1 if a cost grows by over 30 %. Needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import subprocess

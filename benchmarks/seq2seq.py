@@ -6,8 +6,6 @@ Both see the same generated orders once, with the same batch size and schedule. 
 model and both merged results on held-out orders. FOLDER must be new, and keeps the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -6,8 +6,6 @@ A broker, an outer and one process per learner run over loopback. The learners s
 while `budget_reached` is false; a sleep stands in for the computation of a step.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import subprocess
@@ -26,8 +24,8 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
+from isles import Learner
 from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.learner import Learner
 
 ISLES = str(Path(sys.executable).with_name("isles"))
 

@@ -8,8 +8,6 @@ With `--bucket s3://BUCKET/PREFIX`, the sized corpora are uploaded there first a
 Exits with 1 if a worker waits for data for 1 % of its time or more.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

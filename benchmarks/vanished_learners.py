@@ -8,8 +8,6 @@ minute after the last one. The brokers are the real state machine and SQLite ind
 sockets. A round takes a second, with its heartbeats and ticks; a viewer adds two requests for the status.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -8,8 +8,6 @@ CPU seconds per gigabyte of the client and the broker, which depend less on othe
 met, otherwise 1. --short is a smoke test.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

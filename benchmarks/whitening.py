@@ -11,8 +11,6 @@ The time is that of a whole version of one matrix, from the payload to the diges
 The last column is the time with a report of the weight decay, over that without.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import sys

@@ -1,7 +1,5 @@
 """Allocator tuning that lets the broker reuse the memory of freed chunks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 KEPT_BYTES: Final = 32 << 20

@@ -6,8 +6,6 @@ GET /active     the same, but 503 on a standby
 Both answer 503 with the body `stalled` if the event loop hangs, which only a restart ends.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

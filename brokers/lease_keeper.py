@@ -4,8 +4,6 @@ Safety does not depend on these timers, because the index checks the epoch in ev
 has lost the database fall silent, so that its clients look for the standby.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Open the ports of a home broker or relay."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack

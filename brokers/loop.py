@@ -1,7 +1,5 @@
 """Event loop helpers for brokers and relays: decode messages, and log internal errors and dropped traffic."""
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from typing import Final

@@ -3,15 +3,13 @@
 messages and disk results  ->  events  ->  Router, in one transaction  ->  instructions, once it is durable
 """
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from isles.brokers.allocator import keep_freed_memory
 from isles.brokers.auth.allow_list import AllowListFile
@@ -46,9 +44,11 @@ from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.runtime.private_folders import ignore_in_git
 from isles.proto.transport.interface import BrokerTransport
-
-if TYPE_CHECKING:
-    from isles.proto.transport.zmq_transport import ZmqBroker
+lazy from isles.brokers.listen import open_ports
+lazy from isles.brokers.relay.service import serve as serve_relay
+lazy from isles.brokers.standby import StandbyLoop
+lazy from isles.proto.transport.tcp_info import allow_descriptors
+lazy from isles.proto.transport.zmq_transport import ZmqBroker
 
 S3_THREADS_MIN: Final = 16
 """Minimum number of disk threads with S3, where they mostly wait for the network."""
@@ -260,11 +260,7 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
     """
     keep_freed_memory()
     if settings.upstream is not None:
-        from isles.brokers.relay.service import serve as serve_relay
-
         return serve_relay(settings, logger=logger, should_stop=should_stop)
-    from isles.proto.transport.tcp_info import allow_descriptors
-
     allow_descriptors()
     check_times(times_of("broker", settings), logger)
     server = _Server(settings, logger, should_stop)
@@ -301,8 +297,6 @@ class _Server:
                 self._serve_store(store, allow_list)
 
     def serve_shared(self) -> None:
-        from isles.brokers.standby import StandbyLoop
-
         # A wrong address must fail now, and not during a failover.
         with closing(self._listen(None, SilentLogger())) as trial:
             address = trial.address
@@ -340,8 +334,6 @@ class _Server:
             broker.run(self._should_stop)
 
     def _listen(self, allow_list: AllowListFile | None, logger: Logger) -> ZmqBroker:
-        from isles.brokers.listen import open_ports
-
         is_allowed = _deny_all if allow_list is None else allow_list.is_allowed
         return open_ports(self._settings, self._ports, self._key, is_allowed, logger)
 

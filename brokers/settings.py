@@ -1,7 +1,5 @@
 """Settings of a home broker or relay process: addresses, keys, store folder and limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Self
 

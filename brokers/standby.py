@@ -4,8 +4,6 @@ Each period as the active broker has its own epoch, sockets and router. They are
 lease is lost, so no state in memory outlives a failed transaction, and clients see an ordinary broker restart.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import socket

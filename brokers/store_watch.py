@@ -1,7 +1,5 @@
 """Turn the condition of the active broker's store into alerts, and step down if a standby may do better."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

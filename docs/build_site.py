@@ -5,8 +5,6 @@ copied to its `docs_dir`. There, each linked file becomes a page under `reposito
 code host. A link to a missing file or anchor fails the build, and so does a page that the navigation omits.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shutil

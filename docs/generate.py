@@ -6,8 +6,6 @@
 Descriptions come from docstrings and settings models, except those of log events, which are in docs/event_texts.toml.
 """
 
-from __future__ import annotations
-
 import annotationlib
 import ast
 import importlib
@@ -32,7 +30,7 @@ from isles import integrations
 from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
 from isles.ops.exit_codes import HOPELESS_CODES
-from isles.ops.settings import SECTIONS, section_models
+from isles.ops.settings import section_models
 from isles.proto import errors, messages
 from isles.proto.config.loader import allowed_values, may_be_auto, variable_name
 from isles.proto.observability import events
@@ -116,7 +114,7 @@ def shown_default(model: type[BaseModel], name: str) -> str:
 def settings_page() -> str:
     lines: list[str] = []
     for section, model in section_models().items():
-        owner = SECTIONS[section][0].replace("isles.", "").replace(".", "/")
+        owner = model.__module__.replace("isles.", "").replace(".", "/")
         lines += [
             f"## {section}",
             "",

@@ -7,8 +7,6 @@ python examples/differential_privacy.py north 1.0 & python examples/differential
 What a site has spent stays spent, so in a second run it trains only with a higher epsilon.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import zlib

@@ -3,8 +3,6 @@
 isles up runs/sine --task examples.minimal_task:Sine --workers 2 --epochs 20 --batch-size 32 --learning-rate 0.01
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

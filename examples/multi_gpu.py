@@ -6,8 +6,6 @@ torchrun --standalone --nproc-per-node 2 examples/multi_gpu.py ddp &
 torchrun --standalone --nproc-per-node 2 examples/multi_gpu.py fsdp
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

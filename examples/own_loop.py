@@ -5,8 +5,6 @@ export ISLES_WORKER__BROKER=127.0.0.1:7700
 python examples/own_loop.py us-0 & python examples/own_loop.py eu-0
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -3,8 +3,6 @@
 isles up --task examples.own_task:make --run-dir runs/spirals --rounds 600 --set task.width=32
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

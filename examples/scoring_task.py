@@ -3,8 +3,6 @@
 isles up runs/scores --task examples.scoring_task:Scores --model MODEL --data scores.csv --lora-rank 8 --epochs 3
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import torch

@@ -1,12 +1,12 @@
 """`python -m isles.torchtitan`: run a torchtitan job as a learner. It takes the arguments of `torchtitan.train`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib.metadata import version
 from importlib.util import find_spec
 from typing import Final
+
+lazy import torchtitan
 
 from isles.proto.errors import IslesError, UsageError
 
@@ -19,8 +19,6 @@ def _load_trainer() -> Callable[[], None]:
     """Return the function that trains. Raises UsageError unless the supported torchtitan is the one that loads."""
     if find_spec("torchtitan") is None:
         raise UsageError(f"torchtitan is not installed. {INSTALL}.")
-    import torchtitan
-
     needed = f"isles needs torchtitan {RELEASE}, but the one in {', '.join(torchtitan.__path__)}"
     remedy = f"{INSTALL}, and start outside any clone of another release."
     if (found := getattr(torchtitan, "__version__", "unknown")).partition("+")[0] != RELEASE:
@@ -28,7 +26,7 @@ def _load_trainer() -> Callable[[], None]:
     try:
         if not (tokenizers := version("tokenizers")).startswith("0."):
             raise UsageError(f"torchtitan {RELEASE} cannot use tokenizers {tokenizers}. {INSTALL}.")
-        from isles.workers.integrations.torchtitan_trainer import train_from_arguments
+        from isles.workers.integrations.torchtitan_trainer import train_from_arguments  # noqa: PLC0415
     except ImportError as error:  # a clone reports the version of the installed package, not its own
         raise UsageError(f"{needed} cannot be loaded: {error}. {remedy}") from error
     return train_from_arguments

@@ -1,7 +1,5 @@
 """Find out whether this process is a Compose service, whose advice needs other commands and variable names."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A crash, as a run folder keeps it and the views show it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Whether a restart can help, by exit code. The launcher, the containers and the SLURM script all follow this table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, Literal
 

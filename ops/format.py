@@ -1,20 +1,18 @@
 """Human-readable number formats, and console and table helpers."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from rich import box
+lazy from rich.console import Console, RenderableType
+lazy from rich.table import Table
 
 from isles.proto.errors import printable as printable  # noqa: PLC0414
 from isles.proto.runtime.quantities import amount as amount  # noqa: PLC0414
 from isles.proto.runtime.quantities import bytes_text as bytes_text  # noqa: PLC0414
 from isles.proto.runtime.quantities import counted as counted  # noqa: PLC0414
-
-if TYPE_CHECKING:
-    from rich.console import Console, RenderableType
-    from rich.table import Table
 
 BARS: Final = "▁▂▃▄▅▆▇█"
 NOT_FINITE: Final = "not finite"
@@ -25,7 +23,6 @@ FILE_WIDTH: Final = 120
 
 def make_console() -> Console:
     """Create a stdout console as wide as the terminal, or `FILE_WIDTH` if there is none."""
-    from rich.console import Console
 
     class PipeSafeConsole(Console):
         """Discards output after a broken pipe, so that `isles up | head` does not end the run."""
@@ -47,9 +44,6 @@ def show(parts: Iterable[RenderableType]) -> None:
 
 def make_table(left: Sequence[str], right: Sequence[str]) -> Table:
     """Create a table with left-aligned text columns followed by right-aligned number columns."""
-    from rich import box
-    from rich.table import Table
-
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 0, 0, 1))
     for name in left:
         table.add_column(name, no_wrap=True)

@@ -11,8 +11,6 @@ finished-<round>/   result before training on    next-run               path of 
 phase.json          how the last start is going
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,10 +1,6 @@
 """Settings of the operator tools, and the registry of all settings sections."""
 
-from __future__ import annotations
-
-import importlib
 import re
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Final, Literal, Self
 
@@ -14,6 +10,12 @@ from isles.proto.config.settings import CustomTaskSettings
 from isles.proto.config.traits import Flag, Trait, names_with
 from isles.proto.run.ids import is_name
 from isles.proto.run.record import NotNegative
+lazy from isles.brokers.settings import BrokerSettings
+lazy from isles.outer.settings import OuterSettings
+lazy from isles.proto.config.settings import RunSettings
+lazy from isles.proto.run.record import SyncSettings
+lazy from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
+lazy from isles.workers.trainer.tasks.settings import TaskSettings
 
 WORKERS_MAX: Final = 256
 """Most workers on one machine. A larger count is probably a typo."""
@@ -21,19 +23,6 @@ WORKERS_MAX: Final = 256
 OUTERS_MAX: Final = 16
 """Most outers on one machine. Each uses all cores, so a few are enough."""
 
-SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
-    "run": ("isles.proto.config.settings", "RunSettings"),
-    "sync": ("isles.proto.run.record", "SyncSettings"),
-    "task": ("isles.workers.trainer.tasks.settings", "TaskSettings"),
-    "worker": ("isles.workers.learner.settings", "WorkerSettings"),
-    "evaluator": ("isles.workers.learner.settings", "EvaluatorSettings"),
-    "outer": ("isles.outer.settings", "OuterSettings"),
-    "broker": ("isles.brokers.settings", "BrokerSettings"),
-    "operator": ("isles.ops.settings", "OperatorSettings"),
-    "up": ("isles.ops.settings", "UpSettings"),
-    "log": ("isles.ops.settings", "LogSettings"),
-}
-"""Section -> module and class of its model. None of these modules imports a tensor library."""
 
 Text = Annotated[str, Field(max_length=65_536)]
 WorkerCounts = Annotated[
@@ -196,8 +185,15 @@ def parse_workers(text: str) -> dict[str, int]:
 
 def section_models(*, has_own_task: bool = False) -> dict[str, type[BaseModel]]:
     """Return the model of every section. With a custom task, `task` accepts any key and the task validates it."""
-    models: dict[str, type[BaseModel]] = {}
-    for name, (module, cls) in SECTIONS.items():
-        is_free = name == "task" and has_own_task
-        models[name] = CustomTaskSettings if is_free else getattr(importlib.import_module(module), cls)
-    return models
+    return {
+        "run": RunSettings,
+        "sync": SyncSettings,
+        "task": CustomTaskSettings if has_own_task else TaskSettings,
+        "worker": WorkerSettings,
+        "evaluator": EvaluatorSettings,
+        "outer": OuterSettings,
+        "broker": BrokerSettings,
+        "operator": OperatorSettings,
+        "up": UpSettings,
+        "log": LogSettings,
+    }

@@ -4,8 +4,6 @@ The update, parameters, momentum and downlink residual of each recomputed versio
 Memory use is two fragment states and a few payloads, regardless of the history's length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol, cast

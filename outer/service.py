@@ -4,8 +4,6 @@ All durable state is in the store, so outers can divide the fragments and take o
 network thread renews leases and handles notifications while a merge is being computed.
 """
 
-from __future__ import annotations
-
 import queue
 import secrets
 import socket
@@ -14,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from statistics import median_high
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from isles.outer.drivers.context import Capacity, SharedResources, StateStore, Unavailable
 from isles.outer.drivers.fragment import FragmentDriver
@@ -37,10 +35,11 @@ from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.runtime.cores import available_cores
-
-if TYPE_CHECKING:
-    from isles.outer.merge.vector_pool import VectorPool
-
+lazy from isles.outer.drivers.state_cache import StateCache
+lazy from isles.outer.merge.backends import open_backend
+lazy from isles.outer.merge.vector_pool import VectorPool
+lazy from isles.proto.codec.parallel import keeping_threads
+lazy from isles.proto.transport.dial import dial
 
 TOKEN_BYTES: Final = 16
 """Random bytes in an incarnation or commit ID, enough to rule out collisions."""
@@ -268,8 +267,6 @@ class Outer:
 
     def open_memory(self, record: RunRecord) -> tuple[StateStore, Capacity]:
         """Divide the machine's memory, and create the state cache. The simulator overrides this."""
-        from isles.outer.drivers.state_cache import StateCache  # the simulator loads no NumPy
-
         plan = check_resources(record, self._settings, self._logger)
         states = StateCache(plan.state_cache_bytes, self._settings.scratch_dir, plan.spare_bytes, plan.idle_bytes)
         self._pool = states.pool
@@ -277,8 +274,6 @@ class Outer:
 
     def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:
         """Create a fragment's numeric backend. The simulator overrides this."""
-        from isles.outer.merge.backends import open_backend
-
         slices, has_sketches = manifest.slices(fragment), self._settings.max_negative_cosine < 1
         return open_backend(slices, record.sync, record.past_sync, has_sketches=has_sketches, pool=self._pool)
 
@@ -435,9 +430,6 @@ def serve(settings: OuterSettings, *, logger: Logger, should_stop: threading.Eve
 
     Raises UnreachableError if no broker answers at startup, and RefusedError or FencedError if it refuses this outer.
     """
-    from isles.proto.codec.parallel import keeping_threads
-    from isles.proto.transport.dial import dial
-
     transport = dial(settings.broker, settings.key)
     try:
         connection = Connection(make_hello(settings), transport, SystemClock())

@@ -3,8 +3,6 @@
 Merge and optimizer settings apply to the whole run and are stored in the run record instead.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final, Self

@@ -3,8 +3,6 @@
 Token counts are self-reported, so they are capped using the learner's measured throughput.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence

@@ -31,13 +31,12 @@ Each exception takes one argument: a message stating the failure, the offending 
 and exit with the class's `exit_code`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import Final
 
 from isles.proto.runtime.advice import advised
+lazy from isles.proto.transport.hop_failures import HOP_FAILURES
 
 EXPORT_FIRST: Final = "first save its model with " + advised("export", "CHECKPOINT_FOLDER", "--output", "PATH")
 """Precedes any advice to give up a checkpoint whose run the broker may not have."""
@@ -175,8 +174,6 @@ class HangError(UnreachableError):
 
 def unanswered(address: object, timeout_seconds: float) -> UnreachableError:
     """Build the error for a broker at `address` that did not respond within `timeout_seconds`."""
-    from isles.proto.transport.hop_failures import HOP_FAILURES
-
     failure = f"No broker answered at {address} within {timeout_seconds:g} s."
     doctor = advised("doctor", "--broker", address)
     if cause := HOP_FAILURES.explain(str(address)):

@@ -1,7 +1,5 @@
 """Compress small message headers, which are mostly field names. On a slow link they compete with the payloads."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

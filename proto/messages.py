@@ -20,8 +20,6 @@ Golden byte vectors in `tests/conformance` pin all of this. Tags are never reuse
     broker -> all clients, events HINT: a lost one costs latency, never correctness
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, Any, ClassVar, Final, Literal, Self
 

@@ -4,8 +4,6 @@ A case overrides only the settings under study; the rest come from the defaults 
 settings are measured once, even across groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import product

@@ -1,7 +1,5 @@
 """Hold all learners' models in one process, with their trained parameters laid out by fragment."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Final

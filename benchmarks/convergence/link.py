@@ -1,7 +1,5 @@
 """A learner's link on the virtual clock: a queue in each direction, which the production meter watches."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

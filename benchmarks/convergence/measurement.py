@@ -1,7 +1,5 @@
 """Train one case with one seed and collect its metrics."""
 
-from __future__ import annotations
-
 import math
 import os
 import statistics

@@ -1,7 +1,5 @@
 """Plot each codec's loss against its bits per parameter."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path

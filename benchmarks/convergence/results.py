@@ -4,8 +4,6 @@ Comparisons are paired by seed. A run and its reference share initial parameters
 difference varies far less than either loss.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

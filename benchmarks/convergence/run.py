@@ -17,8 +17,6 @@ encoded payloads, including headers.
 With --json, each run is saved as it ends and saved runs are skipped.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import multiprocessing

@@ -3,8 +3,6 @@
 A learner knows a transfer's time only once it has ended, and the broker only after that learner's next report.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from benchmarks.convergence.link import Direction, Link

@@ -8,8 +8,6 @@ A run ends after a fixed total of inner steps, so runs of one size train on equa
 rates follow the completed fraction of that total.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -1,7 +1,5 @@
 """Compute the gradients of all learners' built-in GPTs in one pass. That saves most of a tiny model's time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

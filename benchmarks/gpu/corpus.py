@@ -6,8 +6,6 @@ It writes `train.bin` and `validation.bin`, of 16-bit tokens. The vocabulary has
 pieces of the training files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

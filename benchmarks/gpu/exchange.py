@@ -1,7 +1,5 @@
 """The files through which the processes of one job wait for each other, and hand over their results."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

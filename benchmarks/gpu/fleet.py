@@ -1,7 +1,5 @@
 """Train four workers that share the card behind slow links, and set their loss beside that of runs without isles."""
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

@@ -1,7 +1,5 @@
 """Start a script, alone or under `isles up`, wait for it, and read what it leaves."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

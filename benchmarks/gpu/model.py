@@ -1,7 +1,5 @@
 """A GPT-2 without biases, with tied embeddings, under bf16 autocast."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.nn import functional

@@ -1,7 +1,5 @@
 """Measure what isles costs one worker that has the card to itself."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from contextlib import ExitStack

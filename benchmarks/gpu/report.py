@@ -1,7 +1,5 @@
 """Reduce a run to its figures, and print a part's table."""
 
-from __future__ import annotations
-
 import statistics
 import traceback
 from collections.abc import Iterator, Mapping, Sequence

@@ -9,8 +9,6 @@ fleet     Four workers share the card behind slow links, beside one machine and 
 Exits with 1 if a case fails. No speed is a failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """The sizes of the models and runs, fitted to the card."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A user's GPT script. Under `isles up` it runs with the README's lines. Its only argument is a `Plan`, as JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

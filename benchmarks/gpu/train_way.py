@@ -5,8 +5,6 @@
 Under `isles up` it runs with the README's lines.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Check that the common ways of writing a GPU script train with two workers as they do alone."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from importlib.util import find_spec
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Read the UCI heart disease files, and prepare them by the rules of FLamby's Fed-Heart-Disease."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

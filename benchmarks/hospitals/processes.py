@@ -3,8 +3,6 @@
 Forking saves an import of torch in each process. They share plain memory, since a killed one would never free a lock.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import multiprocessing

@@ -1,7 +1,5 @@
 """Store the results of runs in a JSON file, and summarise them over the seeds."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Sequence

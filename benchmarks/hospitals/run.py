@@ -10,8 +10,6 @@ All systems get the same total steps. A stored result is measured again if its s
 Flower is in the extra `bench`. It may run in another environment, with `--systems flower` and the same JSON file.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

@@ -1,7 +1,5 @@
 """The settings, model and inner step that all systems share, and pooled training."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Flower baseline: a FedAvg server and one client for each hospital, through `start_server` and `start_client`."""
 
-from __future__ import annotations
-
 import math
 import socket
 from functools import partial

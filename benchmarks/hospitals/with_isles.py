@@ -1,7 +1,5 @@
 """A broker, an outer and one `Learner` for each hospital, with the default settings of a new run."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from functools import partial

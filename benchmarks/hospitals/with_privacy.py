@@ -1,7 +1,5 @@
 """isles with differential privacy: each hospital trains with Opacus until it has spent its epsilon."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import Any, Final

@@ -3,8 +3,6 @@
 isles trains it with `--model`, and the plain process with transformers' `Trainer` and peft, at the same settings.
 """
 
-from __future__ import annotations
-
 import csv
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A small UNet learns from scratch to denoise Fashion-MNIST (Xiao, Rasul and Vollgraf)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """all-MiniLM-L6-v2 learns to retrieve the name of a query's intent, on Banking77 (Casanueva et al.)."""
 
-from __future__ import annotations
-
 import csv
 import json
 import random

@@ -1,7 +1,5 @@
 """Turn an example back into its library's ordinary script. The table holds every line in which the two differ."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -8,8 +8,6 @@
 FOLDER keeps the inputs, models and scores, and a second call resumes from it. Further flags go to `isles up`.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

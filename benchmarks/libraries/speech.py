@@ -4,8 +4,6 @@ The encoder's 30 seconds are too slow on a CPU, so the trained model is cut to `
 rate, and would inflate the gain. The starting point is therefore scored on the model as published.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import json

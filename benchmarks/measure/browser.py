@@ -1,7 +1,5 @@
 """Drive headless Chromium, for the dashboard's benchmark and tests."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from typing import Any, Final

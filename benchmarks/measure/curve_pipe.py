@@ -1,7 +1,5 @@
 """Baseline for encrypted transfers: two bare libzmq CURVE sockets in two processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Print the machine, commit and command line above benchmark results."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shlex

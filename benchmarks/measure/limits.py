@@ -1,7 +1,5 @@
 """Turn a study's results into its exit code."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

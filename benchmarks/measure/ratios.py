@@ -4,8 +4,6 @@ A shared machine can be slow for minutes at a time. Back-to-back runs are affect
 of the per-pair ratios.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

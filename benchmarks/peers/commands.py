@@ -1,7 +1,5 @@
 """Commands from the benchmark driver to its child processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

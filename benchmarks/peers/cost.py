@@ -3,8 +3,6 @@
 Runs alternate. Both systems use the same number of fragments, so fixed costs per message or collective count equally.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from collections.abc import Sequence

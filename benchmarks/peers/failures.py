@@ -1,7 +1,5 @@
 """Measure a learner's lost work when its peer or the coordinator is killed with SIGKILL."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import statistics

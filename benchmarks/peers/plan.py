@@ -1,7 +1,5 @@
 """MLP sizes and the training plan of one learner."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """Start, stop and clean up the processes of a comparison."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

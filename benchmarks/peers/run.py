@@ -13,8 +13,6 @@ Two learners train an MLP with 1.06, 9.46 or 100 M parameters, paced to leave sp
 measurable target is met, otherwise 1. --short is a smoke test that skips the peers.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

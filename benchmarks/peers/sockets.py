@@ -4,8 +4,6 @@ These are the counters of `ss -ti`: TCP payload bytes without headers, acknowled
 between a learner's own processes is excluded.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Define the compared systems and run each with two local learners on the same MLP."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Measure one learner's socket traffic per full model synchronisation."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Paced MLP training loop shared by all systems. It records one line per inner step."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Uses the library's `start_server` and `start_client` directly, without the other processes of a Flower deployment.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import Any, Final

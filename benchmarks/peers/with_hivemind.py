@@ -1,7 +1,5 @@
 """hivemind: a pair of averagers that find each other through a distributed hash table and average the MLP in 8 bits."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import torch

@@ -1,7 +1,5 @@
 """The isles side of the comparison: an MLP learner, a broker and an outer."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -40,8 +38,8 @@ class CountingLogger:
 def learn(plan: Plan, commands: Commands) -> None:
     """Run one learner. Its last line records whether all its work was merged."""
     from benchmarks.peers.training import Loop
+    from isles import Learner
     from isles.proto.run.record import Budget
-    from isles.workers.learner import Learner
 
     loop, log = Loop(plan), CountingLogger()
     learner = Learner(

@@ -4,8 +4,6 @@ The lighthouse has the defaults of its command line, the manager those of its co
 is that of torchft's own example.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Final
 from urllib.parse import urlsplit

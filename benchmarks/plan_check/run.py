@@ -12,8 +12,6 @@ Each stage is saved as it ends, and saved ones are skipped. Exits with 1 if a ve
 by more than 15 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """Fine-tunes that take seconds: the small GPT learns one text, and then it or its adapters learn another."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 from typing import Any, Final

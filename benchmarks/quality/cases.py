@@ -1,7 +1,5 @@
 """The rows of the quality benchmark, and the runs that each one still needs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The worst accepted results of the published rows. Lower a ceiling when its figure improves."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Simulated runs whose learners join in mid-run, and are killed without warning."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Pretrained text encoders with a new head, and the lines that they learn to classify."""
 
-from __future__ import annotations
-
 import argparse
 import pydoc_data.topics
 import random

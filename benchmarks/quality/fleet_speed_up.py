@@ -9,8 +9,6 @@ time. That worker trains whole runs of doubling length, as in `speed_up.py`.
 Exits with 1 if the default fleets lose over 15 % of their median or worst speed-up, on the GPT or the MLP.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -7,8 +7,6 @@ outer for a while. The fastest worker alone gets the fleet's time and at most it
 A fleet with stragglers also runs without them, on the same terms.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -1,7 +1,5 @@
 """A small convolutional classifier on Fashion-MNIST (Xiao, Rasul and Vollgraf, arXiv 1708.07747), as a custom loop."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ stand in for larger ones, so they have enough layers for 16 fragments.
 Exits with 1 if eight workers miss their speed-up in `SPEED_UPS_MIN`, at the default length and seed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Sequence

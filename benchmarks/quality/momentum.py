@@ -1,7 +1,5 @@
 """Train a built-in task with SGD, which the trainer does not offer."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from torch import nn

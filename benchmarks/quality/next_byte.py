@@ -1,7 +1,5 @@
 """A residual MLP that predicts the next byte of a text. It is quick enough for long runs, also with 16-bit weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each loss is a mean squared error against noisy targets, so it has a floor and ratios between losses are meaningful.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final

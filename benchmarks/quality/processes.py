@@ -6,8 +6,6 @@ The model learns to answer each text of the CSV file with its label. Further fla
 workers run `trl_script.py` instead of the built-in trainer.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

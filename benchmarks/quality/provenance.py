@@ -1,7 +1,5 @@
 """The full settings of a trial. They are stored with its result, which counts only while they are the same."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace

@@ -7,8 +7,6 @@ as they do on a GPU. A broker, an outer and one process per worker run over loop
 machine's cores, so their time gives no speed-up.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing
@@ -29,9 +27,9 @@ from benchmarks.measure.host import announce
 from benchmarks.quality.images import PerceptronTask
 from benchmarks.quality.training import data_parallel
 from benchmarks.short_runs import ISLES, services
+from isles import Learner
 from isles.proto.rules.automatic import WHITENED
 from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.learner import Learner
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
 

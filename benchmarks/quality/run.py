@@ -22,8 +22,6 @@ Exits with 1 if a workload misses its ceiling in `ceilings.py`. The ceilings app
 Those of lora and full need the default model, and Python's `pydoc_data/topics.py` as their text.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import multiprocessing

@@ -8,8 +8,6 @@ Each run is compared with the recorded run of the same seed. A workload is worse
 Exits with 1 if a workload is worse, and with 2 if the record lacks it or has other data.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import math

@@ -1,7 +1,5 @@
 """The workloads of `scorecard.py`. The README beside this file describes them."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from benchmarks.convergence.simulator import Machine, RoundTime

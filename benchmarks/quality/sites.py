@@ -4,8 +4,6 @@ Sites classify noisy points, and each sees mostly two of eight classes or, with 
 one machine that trains on the mixture of the sites' data, in proportion to their sizes.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -9,8 +9,6 @@ The *speed-up* is their time over that of the workers, up to their last version.
 ends and saved runs are skipped, so delete the file after changing a rule.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """Train one trial of the quality benchmark in this process."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import statistics

@@ -3,8 +3,6 @@
 trl_script.py MODEL DATA EVAL_DATA RESULT_FOLDER
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -3,8 +3,6 @@
 .venv/bin/python -P benchmarks/quality/weight_decay.py --text tinyshakespeare.txt
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

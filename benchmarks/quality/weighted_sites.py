@@ -1,7 +1,5 @@
 """A simulated run with private data, in which each learner is a site."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -7,8 +7,6 @@ A small GPT first learns Python's standard library. It is then fine-tuned on the
 final validation losses. With --json, each run is saved as it ends and saved runs are skipped.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

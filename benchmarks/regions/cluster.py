@@ -1,7 +1,5 @@
 """Run a home site and two regions in network namespaces, with a broker, an outer and optional relays."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

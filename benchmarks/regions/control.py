@@ -5,8 +5,6 @@ notification, such as a sync request, relative to the broker's site. They run fi
 workers continuously upload and download. Link utilisation is also reported.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from dataclasses import asdict, dataclass

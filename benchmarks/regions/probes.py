@@ -8,8 +8,6 @@ prober      a regional worker and outer that time heartbeats, leases and notific
 Commands arrive as lines on standard input. All times use the machine's monotonic clock.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import secrets

@@ -10,8 +10,6 @@ Exits with 0 if, with relays, each payload crosses the link once (at most 1.02 b
 latency meets its target, otherwise 1. --short is a smoke test. Requires Linux and root; see `benchmarks/wan/links.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """Measure each region's link traffic and the delay from offer to applied version while four workers train."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from dataclasses import asdict, dataclass

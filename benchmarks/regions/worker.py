@@ -5,8 +5,6 @@ measured processes. It reads "train STEPS" commands from standard input, replies
 and versions.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys
@@ -17,10 +15,10 @@ from typing import Any, Final
 import torch
 from torch import nn
 
+from isles import Learner
 from isles.proto.client.route import Route
 from isles.proto.observability.logs import make_logger
 from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.learner import Learner
 
 TOKENS: Final = 64
 """Tokens per step."""

@@ -11,8 +11,6 @@ Exits with 0 if every prediction is within a factor of 1.5, otherwise 1. A versi
 case. A short run is not judged.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

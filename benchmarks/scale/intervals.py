@@ -8,8 +8,6 @@ production rule chooses H and the codec after each version. The run starts at th
 queue, and its first merge is slow. No values are computed or sent.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 from collections.abc import Iterator

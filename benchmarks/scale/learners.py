@@ -8,8 +8,6 @@ member receives them. Accept latency runs from OFFER to ACCEPTED at each member.
 rounds, which exclude each fragment's first.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ contribution that misses the grace window gets a round of its own, and the outer
 cycle runs from the first OFFER until the learner applies the last version. `isles export` follows.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -9,8 +9,6 @@ table's round is timed alone. The last row runs for so many cycles that it inclu
 One outer serves all rows, and its affinity changes between them. The broker and the learners may use every core.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

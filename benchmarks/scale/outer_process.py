@@ -9,8 +9,6 @@ versions and then writes a checkpoint, and for a second restart, which only load
 Exits with 1 if the two compute different versions.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

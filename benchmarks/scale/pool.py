@@ -4,8 +4,6 @@ Each puts a full learner's load on the broker: three connections, a session, hea
 this process cheap, all but the first member discard notifications unparsed.
 """
 
-from __future__ import annotations
-
 import resource
 import secrets
 from collections import deque

@@ -1,7 +1,5 @@
 """Start a broker and an outer, and monitor their CPU time and memory."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -5,8 +5,6 @@ contributors  K synthetic learners that generate, encode, offer and upload delta
 learner       a real `Learner` that never trains, but joins, applies every version and verifies its digests
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time
@@ -39,8 +37,8 @@ def make_learner(arguments: argparse.Namespace, name: str, *, is_first: bool) ->
     import torch
     from torch import nn
 
+    from isles import Learner
     from isles.proto.observability.logs import make_logger
-    from isles.workers.learner import Learner
 
     shapes = block_shapes(arguments.size, NUM_BLOCKS).values()
     model = nn.ParameterList(torch.zeros(shape) for shape in shapes)

@@ -10,8 +10,6 @@ learners   `benchmarks/scale/learners.py`: 8, 64 and 256 synthetic learners of a
 Exits with 0 if no process exceeds the memory limit, otherwise 1. --short is a smoke test.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

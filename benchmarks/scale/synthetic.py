@@ -3,8 +3,6 @@
 Only one fragment is held at a time, so any model needs only the memory of its largest fragment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Record what the machines do, and divide their time into useful and lost parts."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ It loads the libraries once, and forks the command. Otherwise the ranks of a res
 host's few cores, which separate machines do not. Each start is padded with sleep instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Run one system through one schedule of kills."""
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -1,7 +1,5 @@
 """The settings of one run, and the schedule of kills that follows from them."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ root; see `benchmarks/wan/links.py`.
 Exits with 1 if, with kills, isles has no more goodput than torchrun, or 5 % more loss. --short has no limits.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

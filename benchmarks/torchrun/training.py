@@ -3,8 +3,6 @@
 torchrun runs this file as its training script.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys
@@ -25,8 +23,8 @@ from benchmarks.convergence.simulator import shards_of
 from benchmarks.quality.training import gpt_task
 from benchmarks.torchrun.accounting import Journal
 from benchmarks.torchrun.plan import Plan
+from isles import Learner
 from isles.proto.run.record import Budget
-from isles.workers.learner import Learner
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.tasks.base import Task
 

@@ -10,8 +10,6 @@ time is added on top, so results do not depend on CPU speed as long as a step fi
 "measure STEPS WARM-UP" commands from standard input and replies with JSON lines.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os
@@ -27,8 +25,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from benchmarks.wan.links import DEVICE, address
+from isles import Learner
 from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.learner import Learner
 
 METHODS: Final = ("alone", "data-parallel", "diloco", "isles")
 INPUTS: Final = 512

@@ -6,8 +6,6 @@ All traffic between sites takes this path, so every system sees the same links. 
 Requires Linux, root and the `ip` command.
 """
 
-from __future__ import annotations
-
 import fcntl
 import heapq
 import json

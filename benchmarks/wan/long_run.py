@@ -15,8 +15,6 @@ Debian 12's libpython3.11-stdlib, which is the text.
 `--json benchmarks/wan/long_run.json --minutes 0` shows the published runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import signal

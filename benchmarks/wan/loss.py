@@ -22,8 +22,6 @@ a run failed, or if the full size misses a limit of `loss_report.py`. Training r
 the environment of `benchmarks/peers/README.md`. `--json benchmarks/wan/wan.json --minutes 0` shows the published runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

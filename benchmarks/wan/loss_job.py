@@ -1,7 +1,5 @@
 """The settings of one training run of `loss.py`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 

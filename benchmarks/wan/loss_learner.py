@@ -4,8 +4,6 @@ Steps are padded with sleep to a fixed length, and synchronisation adds to that.
 parameters as it goes and evaluates the copies afterwards, so that evaluation takes no time from training.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import math
@@ -32,12 +30,12 @@ from benchmarks.wan.learner import Alone, Method
 from benchmarks.wan.loss_job import MARKS, TORCHFT, Job, Result
 from benchmarks.wan.run import BROKER
 from benchmarks.wan.streaming import StreamingDiLoCo
+from isles import Learner
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.rules.automatic import CODECS
 from isles.proto.rules.sizing import bits_of, choose_num_fragments
 from isles.proto.rules.transfers import MESSAGE_BYTES
 from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.learner import Learner
 from isles.workers.learner.sync import costs
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.data.corpus import library_paths, standard_library

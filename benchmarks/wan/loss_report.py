@@ -1,7 +1,5 @@
 """The tables, the limits and the plot of `loss.py`. They show the rows that are saved."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The file that keeps every run of `loss.py`."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

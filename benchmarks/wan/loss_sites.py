@@ -1,7 +1,5 @@
 """Start and follow the processes of one run of `loss.py`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ One machine, data parallel and isles search their rates at the length of the row
 *miniatures*: runs of fewer and longer steps, with about the same seconds and rounds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

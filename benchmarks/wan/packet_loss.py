@@ -7,8 +7,6 @@ Each transfer has a new connection, and its rate counts the bytes delivered afte
 transfer gets half of plain TCP's rate, otherwise 1. A short run is not judged. Requires Linux and root.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

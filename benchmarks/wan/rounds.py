@@ -12,8 +12,6 @@ The processes are real, and isles chooses all sync settings. The steps are synth
 sleep pads each step. Each case takes a minute after its start. Requires Linux and root.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

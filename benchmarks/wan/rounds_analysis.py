@@ -1,7 +1,5 @@
 """Split the rounds of a recording into stages, and its traffic into kinds. Only the second half counts."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence

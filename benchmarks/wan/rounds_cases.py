@@ -1,7 +1,5 @@
 """The cases of `rounds.py`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Format one result of `rounds.py` as Markdown."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from benchmarks.wan.loss_job import Result

@@ -1,7 +1,5 @@
 """Start the processes of one case of `rounds.py`, and collect what they have recorded."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ The taps wrap the transport and the state machines, and know no message but OFFE
 protocol. Each imports only the packages of its role.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

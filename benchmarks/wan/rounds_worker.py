@@ -1,7 +1,5 @@
 """One worker of `rounds.py`: a real `Learner` and AdamW, with noise for gradients, and steps padded with sleep."""
 
-from __future__ import annotations
-
 import json
 import math
 import random
@@ -18,9 +16,9 @@ from benchmarks.wan.rounds_cases import Case, worker_name
 from benchmarks.wan.rounds_sites import RELAY
 from benchmarks.wan.rounds_taps import Trace
 from benchmarks.wan.run import BROKER
+from isles import Learner
 from isles.proto.client.route import Route
 from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.learner import Learner
 from isles.workers.learner.sync import costs
 from isles.workers.trainer.models.gpt import GPT, INIT_STD, GPTConfig
 

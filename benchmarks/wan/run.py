@@ -15,8 +15,6 @@ Exits with 0 if isles reaches 0.95 on the slowest links while data-parallel stay
 smoke test. Requires Linux and root; see `benchmarks/wan/links.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

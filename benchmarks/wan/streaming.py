@@ -1,7 +1,5 @@
 """torchft's Streaming DiLoCo as a method of `loss.py`."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from datetime import timedelta

@@ -10,8 +10,6 @@ One name may have several keys at once, to allow key rotation. A worker with a k
 a service, therefore cannot replace each other by accident.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ If the file is unreadable, the last valid list stays in force. The error is logg
 fixed, because it may be delaying a revocation.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -5,8 +5,6 @@ bring back a revoked key nor remove an added one. A key that is deleted from a f
 if the marks in the list's last line show that this copy once had it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """Keep a broker's key folder and the allow-list in the shared index in step. Standbys do this too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path

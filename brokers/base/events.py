@@ -1,7 +1,5 @@
 """Inputs (events) and outputs (instructions) of the broker's state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Settings of the broker's state machine: limits, leases and retention."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator

@@ -1,7 +1,5 @@
 """Settings of the relay's state machine. Pure."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Helpers that build reply and log instructions. Pure."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from isles.brokers.base.events import GarbageArrived, Instruction, Log, MessageArrived, Send

@@ -1,7 +1,5 @@
 """Client sessions and their connections, indexed by token. Pure; not persisted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

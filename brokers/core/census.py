@@ -1,7 +1,5 @@
 """Sum up the fleet once for many heartbeats, so that answering one does not visit every learner. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ A learner trains on at the full rate until it hears of a cooldown, which an outa
 never waits for it, but moves back as that work becomes known: with each contribution and each report.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic import BaseModel, ValidationError

@@ -3,8 +3,6 @@
 Holders and cursors are stored in the index. A lease has no expiry of its own: it ends with the learner's membership.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from typing import Final, Protocol

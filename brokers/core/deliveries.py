@@ -4,8 +4,6 @@ Only chunks and their acknowledgements count, so neither a slow transfer nor an 
 connection. A learner behind a relay is judged by the transfers of all relays with that key.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Literal

@@ -12,8 +12,6 @@ An operator or a script can finish it at any time, which is stored as the operat
 given a budget again, or is rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final, Literal
 

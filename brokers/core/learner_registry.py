@@ -4,8 +4,6 @@ The index keeps every learner ever seen. Only active learners (live, recently se
 The rest are archived ("dormant" in the index) until they return, since a run may see months of machine churn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from itertools import takewhile
 from typing import Final, NamedTuple

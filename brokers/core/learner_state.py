@@ -4,8 +4,6 @@ A learner that waits for a round is neither stalled nor slow. The rules see its 
 status shows its real throughput.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any, Final

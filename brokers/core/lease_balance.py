@@ -1,7 +1,5 @@
 """Divide fragments among outers by size, moving as few as possible. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ The holder and epoch are stored in the index but the expiry time is not, so afte
 one more lease period. A holder is one incarnation, and the epoch increases exactly when the holder changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from isles.brokers.core.lease_balance import Holder, share_of

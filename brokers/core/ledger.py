@@ -4,8 +4,6 @@ Callers run each function inside a transaction and send its reply only once the 
 cannot undo anything that was acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final

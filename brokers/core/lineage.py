@@ -1,7 +1,5 @@
 """The earlier runs that a run replaces on purpose, and whose workers may therefore follow it. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic import BaseModel

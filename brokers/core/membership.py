@@ -9,8 +9,6 @@ and it keeps its shards until another learner runs out of data. Nothing waits ei
 NaN. When that one leaves, the data that it read goes back to the others.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Bring a store of an earlier release to this release's format. Only writers do; readers migrate in memory. Pure."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -7,8 +7,6 @@ The rule uses present speeds and keeps no account of past steps. A site that joi
 nobody up while it catches up, and a restarted broker needs no stored state.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

@@ -4,8 +4,6 @@ Each session pins at most one update chain per fragment, that of its last VERSIO
 updates that are committed meanwhile, up to a limit, so that its next request does not start from a checkpoint again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field

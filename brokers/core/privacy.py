@@ -4,8 +4,6 @@ Each site enforces its own budget. The broker keeps a witness, so that a site no
 ends the run once every site has spent its budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Registry of relays and their self-reported statistics. Pure. Only their traffic is stored."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

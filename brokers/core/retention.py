@@ -8,8 +8,6 @@ kept from the newest checkpoint c at or before `h - versions_kept`. Starting at 
 apply the updates up to the head h, or recompute every version from merge records and payloads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 from typing import Final
 

@@ -4,8 +4,6 @@ Each checkpoint of fragment 0 begins a point. Fragments without a checkpoint of 
 through LISTING, which also aligns their later checkpoints. Only complete points are stored.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet

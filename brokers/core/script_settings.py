@@ -1,7 +1,5 @@
 """Keep every value that a script's settings have had, since workers and restarts may differ. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

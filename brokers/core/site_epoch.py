@@ -1,7 +1,5 @@
 """The size of an epoch over the data of several sites. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from isles.brokers.core.membership import Membership

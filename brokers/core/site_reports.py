@@ -3,8 +3,6 @@
 With shared data, all workers form one site, whose name is empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

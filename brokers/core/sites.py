@@ -9,8 +9,6 @@ The *known* sites are those with a worker key or, on a broker without keys, with
 them, and a run that ends without one has failed.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

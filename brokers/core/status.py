@@ -1,7 +1,5 @@
 """Build the run status that answers ASK_STATUS. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

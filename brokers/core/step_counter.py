@@ -8,8 +8,6 @@ The budget allows one pass for each number. Where numbers were repeated neverthe
 counter keeps up with the run. Lost work leaves passes to spare, which repeat the highest numbers.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic import BaseModel, Field

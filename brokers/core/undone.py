@@ -3,8 +3,6 @@
 The marks are derived from the run record and never stored, so undoing a rollback brings the results back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from isles.proto.messages import ReportInfo, Sample

@@ -5,8 +5,6 @@ version, that contribution is subtracted here, so no token is counted twice. Not
 the counts again after one heartbeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 

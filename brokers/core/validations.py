@@ -5,8 +5,6 @@ Patience counts stretches of training since the best validation, and at most one
 Validations that a rollback has undone do not count, and the wait for an improvement begins anew after a rollback.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Heartbeats come from their own thread, so a slow step is not silence. Rounds and leases ignore what is tracked here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any, Final

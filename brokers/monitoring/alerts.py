@@ -4,8 +4,6 @@ An alert is logged once when it fires and once when it resolves, and `isles stat
 persisted; a restarted broker detects them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final

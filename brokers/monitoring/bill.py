@@ -5,8 +5,6 @@ trains through an outage is counted for it, and a run that was stopped is not. A
 last flush.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final

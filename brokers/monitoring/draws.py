@@ -1,7 +1,5 @@
 """Find a learner whose draws cannot go with those of another live learner. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

@@ -4,8 +4,6 @@ The newest samples are kept as they are. Older neighbours are averaged, finest f
 length about evenly.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

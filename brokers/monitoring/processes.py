@@ -1,7 +1,5 @@
 """Keep what supervisors report about their processes, which may fail before they ever join. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 Samples and events are served only once they are written, so their sequence numbers stay valid after a crash.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

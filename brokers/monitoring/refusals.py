@@ -1,7 +1,5 @@
 """Remember which clients were refused, so that the status names them. Pure; not persisted."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 A line only ever becomes a value in a `remote.*` event, because the recorder and the tools act on event names.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

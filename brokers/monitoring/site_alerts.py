@@ -1,7 +1,5 @@
 """The conditions of the alerts about sites. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles.brokers.base.limits import RoutingSettings

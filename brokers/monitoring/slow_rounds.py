@@ -1,7 +1,5 @@
 """Sum up how long rounds take and what waiting for them costs, and say what would help. Pure."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

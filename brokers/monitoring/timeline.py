@@ -1,7 +1,5 @@
 """Select and bound the events of a run's timeline. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final

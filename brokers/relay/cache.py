@@ -3,8 +3,6 @@
 Blobs are content-addressed, so an old or incomplete cache is still valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@
 A relay is a broker to its region and a client to its home broker, with the same protocol on both sides.
 """
 
-from __future__ import annotations
-
 from typing import Final, assert_never
 
 from isles.brokers.base.events import (

@@ -1,7 +1,5 @@
 """Events and instructions of the relay's state machine, in addition to the broker's."""
 
-from __future__ import annotations
-
 from isles.brokers.base import events
 from isles.proto.messages import BlobRef, Channel, Message, Offer, RelayAlive
 from isles.proto.run.ids import ContributionId

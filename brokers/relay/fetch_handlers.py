@@ -1,7 +1,5 @@
 """The relay's download handlers: serve blobs from the cache, fetching each from the home broker once. Pure."""
 
-from __future__ import annotations
-
 from isles.brokers.base.events import (
     ChunkRead,
     DeleteBlob,

@@ -1,7 +1,5 @@
 """Forward outbox entries to the home broker and handle its replies. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles.brokers.base.events import DeleteBlob

@@ -1,7 +1,5 @@
 """Relay heartbeats: link liveness, statistics and allow-list updates. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -8,8 +8,6 @@
 Entries are forwarded in arrival order, several at a time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, Literal

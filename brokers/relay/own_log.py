@@ -1,7 +1,5 @@
 """Queue a relay's own warnings, errors and crashes for its home broker."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -7,8 +7,6 @@
 Requests for the same blob share one fetch and are served once it is on disk.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

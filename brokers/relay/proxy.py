@@ -6,8 +6,6 @@
 A retransmitted request keeps its number, so any of its replies matches. Unanswered requests expire; clients retry.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final

@@ -3,8 +3,6 @@
 messages from both sides and disk results  ->  events  ->  Relay  ->  instructions
 """
 
-from __future__ import annotations
-
 import queue
 import secrets
 import threading
@@ -44,6 +42,10 @@ from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import Arrival, BrokerTransport, ClientTransport
 from isles.proto.transport.link_state import LinkState
+lazy from isles.brokers.listen import open_ports
+lazy from isles.proto.transport.dial import dial_with_key
+lazy from isles.proto.transport.tcp_info import allow_descriptors
+lazy from isles.proto.transport.zmq_transport import ZmqBroker
 
 INCARNATION_BYTES: Final = 16
 """Random bytes in an incarnation ID, as for every other process."""
@@ -264,11 +266,6 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
         StoreError: If the disk fails.
         RefusedError: If the home broker refuses the relay.
     """
-    from isles.brokers.listen import open_ports
-    from isles.proto.transport.dial import dial_with_key
-    from isles.proto.transport.tcp_info import allow_descriptors
-    from isles.proto.transport.zmq_transport import ZmqBroker
-
     assert settings.upstream is not None
     allow_descriptors()
     forwarding = ForwardingLogger(logger)

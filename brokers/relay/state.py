@@ -1,7 +1,5 @@
 """State shared by the relay's handlers. Pure; durable state is passed in at start-up."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final

@@ -5,8 +5,6 @@ offers/     one packed OFFER per contribution in the outbox; written after its b
 home.keys   one packed RELAY_ALIVE
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Callable
 from contextlib import suppress

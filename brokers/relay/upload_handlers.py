@@ -1,7 +1,5 @@
 """The relay's upload handlers, which fill the outbox: OFFER, UPLOAD, CHUNK and disk write results. Pure."""
 
-from __future__ import annotations
-
 from isles.brokers.base.events import ChunkWritten, DeleteBlob, MessageArrived, UploadDurable, UploadFailed
 from isles.brokers.base.replies import log, named, refusal_log, refuse, reply, respond
 from isles.brokers.base.sessions import Session

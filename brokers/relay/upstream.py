@@ -6,8 +6,6 @@
 Requests are retried until answered, so an outage only causes delay.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from isles.brokers.base.events import Bytes

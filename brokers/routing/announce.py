@@ -9,8 +9,6 @@ causes at most one download, within the limits of any other, and a silent worker
 be lost, since clients also poll.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Handlers for RAISE_BUDGET, LOWER_BUDGET, CHANGE_RATE and FINISH, which change a run while its broker runs. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Download handlers: FETCH, CREDIT and disk read results. Pure."""
 
-from __future__ import annotations
-
 from isles.brokers.base.events import (
     ChunkRead,
     Instruction,

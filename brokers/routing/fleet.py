@@ -4,8 +4,6 @@
 `Membership`, from which the heartbeats, listings, progress and alerts take it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 

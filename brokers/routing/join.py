@@ -1,7 +1,5 @@
 """Client lifecycle handlers: HELLO, INIT, PROGRESS, SHARDS, ASK_STEPS and LEAVE. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles.brokers.auth.access import Principal, ResolvedHello, resolve_learner_id

@@ -1,7 +1,5 @@
 """Handlers for the outer's messages: LEASE, LIST, SETTLE, COMMIT and CHECKPOINT. Pure."""
 
-from __future__ import annotations
-
 from isles.brokers.base.events import (
     Instruction,
     MessageArrived,

@@ -4,8 +4,6 @@ Only consecutive rejections count: a merged contribution resets the streak. Cont
 counted rejection are skipped, because one incident corrupts the open contributions to several fragments at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

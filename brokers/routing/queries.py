@@ -1,7 +1,5 @@
 """Handlers for read-only queries and metric reports. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles.brokers.base.events import (

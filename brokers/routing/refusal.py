@@ -1,7 +1,5 @@
 """Refuse a client, and tell the operator who it was. Pure."""
 
-from __future__ import annotations
-
 from isles.brokers.auth.access import SHOWN_CHARACTERS
 from isles.brokers.base.events import Instruction, KeyDenied, Log, MessageArrived
 from isles.brokers.base.replies import log, reply

@@ -7,8 +7,6 @@ key, and only a few message types may be sent in a client's session.
 relay therefore gets `broken-rule` or `retired` instead.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles.brokers.base.events import Instruction, MessageArrived

@@ -3,8 +3,6 @@
 Sessions opened through a revoked relay end without an error, so that their clients can rejoin by another route.
 """
 
-from __future__ import annotations
-
 from isles.brokers.auth.access import SHOWN_CHARACTERS
 from isles.brokers.base.events import AbandonUpload, AllowListChanged, Instruction, Send
 from isles.brokers.base.replies import log

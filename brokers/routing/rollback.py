@@ -4,8 +4,6 @@ The history only grows. An outer's commit from before the rollback fails on the 
 on earlier versions. Data cursors and privacy budgets are left as they are.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

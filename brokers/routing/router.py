@@ -10,8 +10,6 @@ instructions only once that is durable, so a crash cannot undo anything that was
     leases and transfers   core.membership, core.leases, transfer
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

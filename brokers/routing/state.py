@@ -1,7 +1,5 @@
 """State shared by the broker's handlers: the index, the time and the connected clients. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Upload handlers: OFFER, UPLOAD, CHUNK and disk write results. Pure."""
 
-from __future__ import annotations
-
 from isles.brokers.base.events import (
     ChunkWritten,
     Instruction,

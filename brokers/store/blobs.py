@@ -4,8 +4,6 @@ A blob appears atomically: it is written under a temporary name, verified, synce
 synced.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The state of a shared store, as the active broker reports it."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 ORPHAN_SECONDS: Final = 86_400.0

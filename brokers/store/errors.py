@@ -1,7 +1,5 @@
 """Store failures that callers treat differently, whatever the back end."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The index interface and its record types. It only reads and writes tables; the rules are in `brokers.core`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ All instructions for one digest run in order on one thread, so chunks are writte
 and uploaded again ends up stored.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Open the store at a folder or an index URL, for commands that work on both."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -14,6 +12,7 @@ from isles.brokers.store.sqlite.snapshot import SqliteSnapshot
 from isles.brokers.store.store import BLOBS_NAME, INCOMPLETE, INDEX_NAME, Store
 from isles.brokers.store.urls import IndexUrl, is_url
 from isles.proto.errors import UsageError
+lazy from isles.brokers.store.shared import SharedStore
 
 QUERIES_MAX: Final = 5
 """Attempts of a query. Each needs another start of a broker to fail, since a running one keeps snapshots intact."""
@@ -55,8 +54,6 @@ def read_store(place: Place) -> Iterator[Store]:
     them.
     """
     if isinstance(place, IndexUrl):
-        from isles.brokers.store.shared import SharedStore
-
         with closing(SharedStore(place)) as shared, closing(shared.open(None)) as store:
             yield store
         return
@@ -79,8 +76,6 @@ def query_index[Result](place: Place, query: Callable[[Index], Result]) -> Resul
 def lock_store(place: Place) -> Iterator[Store]:
     """Open a stopped run's store for writing. Raises StoreLockedError if a broker is using it."""
     if isinstance(place, IndexUrl):
-        from isles.brokers.store.shared import SharedStore
-
         with closing(SharedStore(place)) as shared, shared.hold() as store:
             yield store
     else:
@@ -90,7 +85,5 @@ def lock_store(place: Place) -> Iterator[Store]:
 
 def is_leased(url: IndexUrl) -> bool:
     """Return whether a process holds the lease of a shared store."""
-    from isles.brokers.store.shared import SharedStore
-
     with closing(SharedStore(url)) as shared:
         return shared.lease().seconds_left > 0

@@ -4,8 +4,6 @@ Each acquisition raises the lease's epoch, which fences the previous holder. Exp
 measured on PostgreSQL's clock, so safety depends on no clock.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A whole store: the index and the blobs, under one lock."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """URLs of a PostgreSQL index and of S3 blobs. Neither their text form nor an error about them shows a credential."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Final, Self

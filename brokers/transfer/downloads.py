@@ -11,8 +11,6 @@ A scheduled read counts against the quota until the disk completes it, even if i
 unsent bytes is ignored. Neither repeated FETCHes nor false CREDITs can therefore exhaust memory.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Each key name has its own share of transfer memory, so exhausting it does not slow down other keys.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field

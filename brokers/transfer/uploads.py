@@ -11,8 +11,6 @@ a broker restart. Sizes are checked before anything is stored. The disk queue is
 dropped, and its upload gets a new GRANT once memory is free.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 isles up --workers 2 --tokens 1M -- python examples/recommender/train.py --lr 0.03
 """
 
-from __future__ import annotations
-
 import argparse
 
 import torch

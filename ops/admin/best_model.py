@@ -1,14 +1,14 @@
 """Read a run's best model or an earlier result, for `isles export` and `isles sample`."""
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import torch
+lazy from safetensors import SafetensorError, safe_open
 
 from isles.ops.admin.export import read_description
 from isles.ops.admin.withheld import with_secrets
@@ -29,9 +29,10 @@ from isles.workers.trainer.training.saved_models import (
     read_best,
     trained_file,
 )
-
-if TYPE_CHECKING:
-    from isles.workers.learner.comm.global_parameters import GlobalParameters
+lazy from isles.brokers.core.ledger import run_record
+lazy from isles.brokers.store.places import query_index
+lazy from isles.workers.learner.comm.global_parameters import FragmentValues, GlobalParameters, StreamedParameters
+lazy from isles.workers.learner.tensors.slots import rows_of, values_of
 
 
 @dataclass(frozen=True)
@@ -54,12 +55,6 @@ class KeptModel(ABC):
     def open_parameters(self) -> Iterator[tuple[GlobalParameters, Callable[[], Sequence[ReportInfo]]]]:
         """Yield what `export.open_parameters` does for a run. Raises UsageError."""
         read_description(file := self.file)  # fails before the slow import of torch
-
-        import torch
-        from safetensors import SafetensorError, safe_open
-
-        from isles.workers.learner.comm.global_parameters import FragmentValues, StreamedParameters
-        from isles.workers.learner.tensors.slots import rows_of, values_of
 
         try:
             record = self._read_record()
@@ -137,9 +132,6 @@ class KeptResult(KeptModel):
         return self.folder / MODEL_FILE
 
     def _read_record(self) -> RunRecord:
-        from isles.brokers.core.ledger import run_record
-        from isles.brokers.store.places import query_index
-
         record = None
         if (self.folder / RECORD_FILE).exists():
             record = parse_stored_record((self.folder / RECORD_FILE).read_bytes())

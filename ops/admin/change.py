@@ -1,7 +1,5 @@
 """Apply requested settings to a stored run, or change the budget and learning rate of a running one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace

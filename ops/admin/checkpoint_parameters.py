@@ -3,8 +3,6 @@
 A checkpoint's anchors are exact global versions. Unlike its live parameters, they hold no unmerged work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final

@@ -1,14 +1,12 @@
 """Read the global parameters from a broker or a store, and write them as a model folder or safetensors."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from isles.brokers.store.urls import IndexUrl
 from isles.ops.admin.withheld import keep_prompt
@@ -27,10 +25,18 @@ from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.sharing import adopt, adopt_custom
 from isles.workers.trainer.training.saved_models import read_metadata
-
-if TYPE_CHECKING:
-    from isles.brokers.store.places import Place
-    from isles.workers.learner.comm.global_parameters import FragmentValues, GlobalParameters
+lazy from isles.brokers.core.status import REPORTS_BYTES_MAX, REPORTS_MAX
+lazy from isles.brokers.store.places import Place, query_index, store_of
+lazy from isles.ops.admin.stored_parameters import read_parameters
+lazy from isles.workers.learner.comm.global_parameters import (
+    ASK_SECONDS,
+    FragmentValues,
+    GlobalParameters,
+    ParameterFetcher,
+    StreamedParameters,
+    ask,
+)
+lazy from isles.workers.trainer.training.saving import save_folder, save_pretrained, save_shards, save_tensors
 
 PROGRESS_SECONDS: Final = 30.0
 """Interval between progress lines."""
@@ -45,18 +51,12 @@ def open_parameters(
         with stream_parameters(source, timeout, on_progress) as parameters:
             yield parameters, partial(_ask_reports, source, timeout)
         return
-    from isles.brokers.store.places import store_of
-
     place = store_of(source) if isinstance(source, Path) else source  # fails before the slow import of torch
-    from isles.ops.admin.stored_parameters import read_parameters
-
     yield read_parameters(place), partial(_stored_reports, place)
 
 
 def _ask_reports(endpoint: BrokerEndpoint, timeout: float) -> Sequence[ReportInfo]:
     """Return the newest reports, or none: a model card without a loss is no reason to fail."""
-    from isles.workers.learner.comm.global_parameters import ASK_SECONDS, ask
-
     with closing(endpoint.connect()) as connection, suppress(IslesError):
         request = AskStatus(wants_newest=True)
         return ask(connection, request, Status, min(timeout, ASK_SECONDS), address=endpoint.address).reports
@@ -64,9 +64,6 @@ def _ask_reports(endpoint: BrokerEndpoint, timeout: float) -> Sequence[ReportInf
 
 
 def _stored_reports(place: Place) -> Sequence[ReportInfo]:
-    from isles.brokers.core.status import REPORTS_BYTES_MAX, REPORTS_MAX
-    from isles.brokers.store.places import query_index
-
     return query_index(place, lambda index: index.reports(0, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=True))
 
 
@@ -94,8 +91,6 @@ def stream_parameters(
     endpoint: BrokerEndpoint, timeout: float, on_progress: Callable[[str], None] | None = None
 ) -> Iterator[GlobalParameters]:
     """Yield the newest parameters, whose fragments are fetched one at a time while they are read."""
-    from isles.workers.learner.comm.global_parameters import ParameterFetcher, StreamedParameters
-
     address, connection = endpoint.address, endpoint.connect()
     try:
         welcome = connection.wait_for_welcome(timeout, address=address).welcome
@@ -118,8 +113,6 @@ def stream_parameters(
 
 def write_parameters(parameters: GlobalParameters, output: Path, shard_bytes: int | None = None) -> str:
     """Write a safetensors file, or a folder of shards of `shard_bytes`, and return a message for the user."""
-    from isles.workers.trainer.training.saving import save_shards, save_tensors
-
     if shard_bytes:
         save_shards(parameters, output, shard_bytes)
     elif output.is_dir():
@@ -153,8 +146,6 @@ def write_model(
     `own` holds this machine's task settings, and `file` is where `parameters` were just written, if anywhere.
     `task_name` is the custom task that the user allows to run.
     """
-    from isles.workers.trainer.training.saving import save_folder, save_pretrained
-
     record = parameters.record
     if missing := missing_tensors(record.task_settings):
         raise UsageError(

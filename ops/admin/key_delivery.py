@@ -1,7 +1,5 @@
 """Create missing keys and copy each to its client's folder. Repeating a delivery only propagates changes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -6,8 +6,6 @@ clients' lists of broker keys before the broker's own key.
 With a shared index, a change goes to the index first, and the folder is updated from the index if it is writable.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -45,6 +43,10 @@ from isles.proto.errors import ConfigError, UsageError
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 from isles.proto.runtime.private_folders import FOLDER_MODE, ignore_in_git
+lazy from isles.brokers.auth.shared_keys import merge_into_index
+lazy from isles.brokers.store.index import ALLOW_LIST
+lazy from isles.brokers.store.shared import SharedStore
+lazy from isles.brokers.store.urls import IndexUrl
 
 KEYS_PER_NAME_MAX: Final = 4
 """Maximum valid keys per name: two during a rotation, plus headroom for an unfinished one."""
@@ -239,11 +241,6 @@ class KeyFolder:
         return state.allowed
 
     def _merge_into(self, index: str, state: KeyState) -> KeyState:
-        from isles.brokers.auth.shared_keys import merge_into_index
-        from isles.brokers.store.index import ALLOW_LIST
-        from isles.brokers.store.shared import SharedStore
-        from isles.brokers.store.urls import IndexUrl
-
         url, public = IndexUrl.parse(index), self.broker_public()
         with closing(SharedStore(url)) as shared:
             stored = KeyState.unpack(shared.value(ALLOW_LIST))

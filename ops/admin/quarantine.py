@@ -1,7 +1,5 @@
 """End a learner's quarantine early."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from isles.ops.monitor.client import BrokerEndpoint

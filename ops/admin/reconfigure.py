@@ -5,8 +5,6 @@ settings epoch. The record keeps the old settings so that earlier versions can s
 contributions and updates that learners still need remain readable in their original codec.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Rebuild the `run` and `task` settings from a run record, when the run's config.toml is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from isles.ops.admin.reconfigure import SOURCE

@@ -1,7 +1,5 @@
 """Recover the global parameters and the remaining budget of a lost run from a worker's checkpoint."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -13,6 +11,8 @@ from isles.ops.format import percent
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
 from isles.workers.trainer.tasks.kinds import kind_of
+lazy from isles.brokers.store.places import find_store
+lazy from isles.ops.admin.checkpoint_parameters import checkpoint_folders, read_newest
 
 if TYPE_CHECKING:
     from isles.workers.learner.checkpoint import CheckpointIndex
@@ -62,12 +62,8 @@ def find_rescue(path: Path) -> Rescue | None:
     Raises UsageError if no checkpoint is usable, if they belong to several runs, if a run folder below `path` still
     has its store, or if the store is an incomplete copy.
     """
-    from isles.brokers.store.places import find_store
-
     if find_store(path) or not os.path.isdir(path):  # before the slow import of torch
         return None
-    from isles.ops.admin.checkpoint_parameters import checkpoint_folders, read_newest
-
     folders = checkpoint_folders(path)
     between = {parent for folder in folders for parent in folder.parents if path in parent.parents}
     if runs := [str(folder) for folder in sorted(between) if find_store(folder)]:

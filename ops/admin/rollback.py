@@ -1,7 +1,5 @@
 """List a run's rollback points, and take a stopped run back to one."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections import defaultdict
@@ -41,6 +39,8 @@ from isles.proto.run.record import ROLLBACKS_MAX, RunRecord
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.quantities import bytes_text
 from isles.workers.trainer.training.saved_models import saved_round, sort_results
+lazy from isles.brokers.store.shared import SharedStore
+lazy from isles.outer.replay import Replay
 
 BEST: Final = "best"
 """Stands for the round of the last point before the best validation loss."""
@@ -253,8 +253,6 @@ def _checkpoint_heads(store: Store, place: Place, record: RunRecord, notify: Cal
     if not behind:
         return
     notify("The newest versions have no checkpoint. Recomputing them, so that the rollback can be undone.")
-    from isles.outer.replay import Replay  # needs numpy
-
     with index_snapshot(place) as history:
         replay = Replay(history, record)
         for head, checkpoint in behind:
@@ -274,8 +272,6 @@ def _locked(place: Place) -> Iterator[Store]:
     """Open a stopped run's store for writing both its index and its blobs."""
     with ExitStack() as stack:
         if isinstance(place, IndexUrl):
-            from isles.brokers.store.shared import SharedStore
-
             shared = stack.enter_context(closing(SharedStore(place)))
             shared.claims().check()
             store = stack.enter_context(shared.hold(is_copying=True))

@@ -1,7 +1,5 @@
 """The settings by which results and trackers tell runs apart."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

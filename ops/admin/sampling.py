@@ -1,10 +1,12 @@
 """Load an exported model and generate text with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from safetensors import SafetensorError
+lazy from safetensors.torch import load_file
+lazy from torch import Tensor, nn
 
 from isles.ops.admin.export import local_settings, read_description
 from isles.ops.admin.withheld import read_prompt, with_secrets
@@ -12,9 +14,9 @@ from isles.proto.errors import UsageError
 from isles.proto.run.local_tensors import missing_tensors
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.sharing import WITHHELD_PROMPT, adopt, adopt_custom
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
+lazy from isles.workers.learner.devices.selection import choose_device
+lazy from isles.workers.learner.tensors.names import renamer
+lazy from isles.workers.trainer.tasks.discovery import load_task
 
 
 def continuation(
@@ -57,9 +59,6 @@ def continuation(
             f"{path} was trained on the task {trained_on!r}: pass --task {trained_on} if you trust that code"
         )
 
-    from isles.workers.learner.devices.selection import choose_device
-    from isles.workers.trainer.tasks.discovery import load_task
-
     loaded_task = load_task(task, settings)
     if system is not None:
         if (pretrained := loaded_task.pretrained) is None or not pretrained.takes_system_prompt:
@@ -76,9 +75,6 @@ def continuation(
 
 def read_parameters(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Read the metadata and tensors of an exported file. Raises UsageError."""
-    from safetensors import SafetensorError
-    from safetensors.torch import load_file
-
     description = read_description(path)
     if isinstance(settings := description["task_settings"], dict) and (missing := missing_tensors(settings)):
         raise UsageError(f"{path} lacks {missing}. Use the model that a site's script has saved.")
@@ -93,8 +89,6 @@ def load_parameters(model: nn.Module, tensors: Mapping[str, Tensor], path: Path)
 
     Raises UsageError if the tensors do not match the model.
     """
-    from isles.workers.learner.tensors.names import renamer
-
     rename = renamer(model, tensors)
     keys = {rename(key): key for key in model.state_dict()}
     state = {keys.get(name, name): values for name, values in tensors.items()}

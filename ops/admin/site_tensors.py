@@ -1,7 +1,5 @@
 """Save the local tensors in workers' checkpoints, each learner's in a file of its own beside the shared model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote

@@ -1,10 +1,8 @@
 """Let a moved, promoted or restored database take over the bucket of its run."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from isles.brokers.store.errors import IndexBehindError, IndexMismatchError
 from isles.brokers.store.shared import SharedStore
@@ -12,9 +10,7 @@ from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.ops.audit.lost_blobs import compare
 from isles.proto.errors import StoreError, StoreLockedError
 from isles.proto.runtime.advice import advised
-
-if TYPE_CHECKING:
-    from isles.brokers.store.cluster.claims import Claims
+lazy from isles.brokers.store.cluster.claims import Claims
 
 WATCH_SECONDS: Final = 20.0
 """Time for which the bucket must stay unchanged. An idle broker renews its claim every 11 seconds."""

@@ -5,8 +5,6 @@ step that ends the marking. If a broker starts or prunes a blob first, the copy 
 A blob that two snapshots both lack is lost, which stops the copy only if the run cannot resume without it.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -32,6 +30,7 @@ from isles.ops.audit.lost_blobs import needed_to_resume
 from isles.proto.errors import PayloadError, StoreError, UsageError
 from isles.proto.messages import BlobRef
 from isles.proto.runtime.private_folders import make_private
+lazy from isles.brokers.store.shared import SharedStore
 
 SNAPSHOTS_MAX: Final = 16
 """Snapshots after which the run is taken to write faster than it can be copied."""
@@ -152,8 +151,6 @@ def _count_rounds(index: Index) -> int:
 
 @contextmanager
 def _shared(url: IndexUrl, blobs: BlobsUrl | None, allow_list: bytes | None) -> Iterator[Store]:
-    from isles.brokers.store.shared import SharedStore
-
     def refuse_used() -> None:
         has_other_keys = allow_list is not None and shared.value(ALLOW_LIST) not in (None, allow_list)
         if shared.value(RUN_RECORD) is not None or has_other_keys:

@@ -1,7 +1,5 @@
 """Read the newest global parameters from a store, without a broker and without taking its lease."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from isles.brokers.core.ledger import run_record

@@ -1,7 +1,5 @@
 """Keep and find what saved models leave out: the data's system prompt, and the secret settings of an older run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -12,6 +10,8 @@ from isles.proto.run.record import Scalar
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.private_folders import ignore_file_in_git
 from isles.workers.trainer.tasks.sharing import PROMPT_FILE, WITHHELD_PROMPT, published, recorded_system_prompt
+lazy from isles.brokers.core.ledger import run_record
+lazy from isles.brokers.store.places import find_store, query_index
 
 PROMPT_MODE: Final = 0o640
 """Under Compose, the host's user reads the results through their group."""
@@ -48,9 +48,6 @@ def with_secrets(settings: Mapping[str, Scalar], run_dir: Path) -> dict[str, Sca
 
 
 def _stored_settings(run_dir: Path) -> Mapping[str, Scalar]:
-    from isles.brokers.core.ledger import run_record
-    from isles.brokers.store.places import find_store, query_index
-
     if find_store(run_dir) is None:
         return {}
     record = query_index(run_dir, run_record)

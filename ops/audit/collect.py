@@ -1,7 +1,5 @@
 """Collect the evidence for `isles check` from a run folder, a store or a running broker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -30,6 +28,7 @@ from isles.proto.errors import ConfigError, IslesError, StoreError, UsageError
 from isles.proto.messages import Head, Row
 from isles.proto.observability.rotation import has_lost_start
 from isles.proto.run.ids import ContributionId
+lazy from isles.proto.run.manifest import Manifest
 
 NO_LOGS: Final = "there is no run folder with logs: pass one, or pass a log with --log"
 NO_UP: Final = "its processes were not started by `isles up`, which counts them"
@@ -122,8 +121,6 @@ def _versions_on(reader: BrokerHistoryReader) -> dict[int, Iterable[VersionEntry
 
 
 def _manifest(reader: StoreHistoryReader | BrokerHistoryReader) -> Any:
-    from isles.proto.run.manifest import Manifest
-
     return Manifest.from_text(reader.record.manifest)
 
 

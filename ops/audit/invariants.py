@@ -8,8 +8,6 @@ are therefore streamed in one pass. Only violations, per-fragment totals and the
 kept, plus bitmaps of the contributions to the current fragment and of those in the broker's log.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,10 +1,8 @@
 """Find the blobs that a shared store's bucket lacks, and decide whether the run can resume without them."""
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 from contextlib import closing
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from isles.brokers.core import retention
 from isles.brokers.store.errors import IndexBehindError, IndexMismatchError, StoreUnavailableError
@@ -14,9 +12,8 @@ from isles.ops.audit.invariants import Finding
 from isles.ops.monitor.history_reader import PAGE_BYTES_MAX, PAGE_VERSIONS_MAX
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.advice import advised
-
-if TYPE_CHECKING:
-    from isles.brokers.store.shared import SharedStore
+lazy from isles.brokers.store.cluster.bucket import MARKER
+lazy from isles.brokers.store.shared import SharedStore
 
 GUARANTEE: Final = "the bucket matches the index"
 
@@ -47,8 +44,6 @@ def needed_to_resume(index: Index, lost: AbstractSet[str]) -> frozenset[str]:
 
 def compare(shared: SharedStore) -> Comparison:
     """Compare the index with the bucket's listing. What a live broker adds or prunes meanwhile is left out."""
-    from isles.brokers.store.cluster.bucket import MARKER
-
     before, listing = shared.object_names(), shared.claims().bucket.listing()
     with closing(shared.open(None)) as store:
         index = store.index
@@ -64,8 +59,6 @@ def compare(shared: SharedStore) -> Comparison:
 
 def check_bucket(url: IndexUrl) -> Finding:
     """Check that the index is the bucket's current one, and that the bucket has all its blobs. Writes nothing."""
-    from isles.brokers.store.shared import SharedStore
-
     note = ""
     with closing(SharedStore(url)) as shared:
         try:

@@ -1,16 +1,11 @@
 """Recompute a run's stored versions and compare them bit for bit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING
 
 from isles.proto.errors import RemoteDataError, UsageError
-
-if TYPE_CHECKING:
-    from isles.ops.monitor.history_reader import HistoryReader
-    from isles.outer.replay import Replayed, VersionRange
+lazy from isles.ops.monitor.history_reader import HistoryReader
+lazy from isles.outer.replay import Difference, Replay, Replayed, VersionRange, find_replay_range
 
 Progress = Callable[[int], AbstractContextManager[Callable[[int, int], None]]]
 """Given the number of versions, provides a function that is called with each recomputed fragment and version."""
@@ -20,8 +15,6 @@ def replay_run(
     reader: HistoryReader, fragments: Sequence[int], to_version: int | None = None, progress: Progress | None = None
 ) -> list[Replayed]:
     """Replay the stored history of the given fragments. Raises UsageError if `to_version` does not exist yet."""
-    from isles.outer.replay import Difference, Replay, Replayed, find_replay_range  # needs numpy
-
     ranges: dict[int, VersionRange] = {}
     results: dict[int, Replayed] = {}
     for fragment in fragments:

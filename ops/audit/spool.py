@@ -1,7 +1,5 @@
 """A list in a temporary file, for log entries that need not fit in memory."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import weakref

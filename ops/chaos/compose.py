@@ -3,8 +3,6 @@
 Signals go directly to the process. Docker would treat `docker kill` as a manual stop and not restart the container.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Messages and display state for injected faults. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

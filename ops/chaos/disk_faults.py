@@ -1,13 +1,12 @@
 """Disk faults: a flipped bit, a full file system and a lost folder."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
+lazy import re
 
 from isles.brokers.store.store import BLOBS_NAME
 from isles.ops.chaos.plan import RandomSource
@@ -27,8 +26,6 @@ def corrupt_blob(store: Path, rng: RandomSource, spared: Sequence[str] = ()) -> 
 
     Digests in `spared` are excluded. Raises UsageError if there is no eligible payload.
     """
-    import re
-
     folder = store / BLOBS_NAME
     try:
         names = sorted(entry.name for entry in os.scandir(folder) if re.match(DIGEST_PATTERN, entry.name))

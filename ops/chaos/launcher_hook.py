@@ -1,7 +1,5 @@
 """Fault injection inside `isles up`: set up proxies before the processes start, then run the plan in a thread."""
 
-from __future__ import annotations
-
 import math
 import queue
 import signal
@@ -26,6 +24,8 @@ from isles.ops.terminal.faults import FaultProgress
 from isles.proto.observability.logs import make_logger
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
+lazy from isles.ops.chaos.report import render
+lazy from isles.ops.format import show
 
 JOIN_SECONDS: Final = 10.0
 """Timeout for the thread to undo all active faults."""
@@ -118,9 +118,6 @@ class ChaosSession:
 
         Returns whether no guarantee is broken. Errors from reading the store propagate.
         """
-        from isles.ops.chaos.report import render
-        from isles.ops.format import show
-
         faults = self._runner.records()
         _, measures, findings = audit_run(
             self._folder, self.plan, faults, self._runner.damaged, self.logger, is_ended=True

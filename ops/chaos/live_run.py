@@ -1,7 +1,5 @@
 """Inject faults into a run that is already running, in a run folder or a Compose project, and audit it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path

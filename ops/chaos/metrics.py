@@ -3,8 +3,6 @@
 Times are Unix timestamps written by the processes, which share a clock on one machine.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import pairwise

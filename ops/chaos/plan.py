@@ -5,8 +5,6 @@ target, and `seconds` its duration. `at` counts seconds from when every worker h
 after the first round), or from the start of `isles chaos`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Final, Literal, Protocol, Self
 

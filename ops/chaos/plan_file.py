@@ -1,7 +1,5 @@
 """Load a fault plan from a TOML file."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Final

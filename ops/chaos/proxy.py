@@ -7,8 +7,6 @@ Bytes are forwarded without parsing. All links share one asyncio thread, which o
 Like TCP, a link never loses or reorders bytes: data held by a blackhole is delivered when it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

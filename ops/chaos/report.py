@@ -1,11 +1,14 @@
 """Audit and measure a chaos run, write `chaos.json` and render the report as tables."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from rich import box
+lazy from rich.console import RenderableType
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from isles.ops.audit.collect import collect_evidence
 from isles.ops.audit.invariants import Finding, check, has_passed
@@ -16,10 +19,6 @@ from isles.ops.format import amount, rate, seconds_text
 from isles.ops.monitor.logs import LogReader, unix_of
 from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.observability.logs import Logger
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-    from rich.table import Table
 
 VERDICTS: Final = {"holds": "[green]holds[/]", "broken": "[bold red]BROKEN[/]", "unknown": "[yellow]unknown[/]"}
 
@@ -49,8 +48,6 @@ def findings_as_json(findings: Iterable[Finding]) -> list[dict[str, str]]:
 
 def render(faults: Sequence[Any], measures: ChaosMetrics, findings: Sequence[Finding]) -> list[RenderableType]:
     """Render the report for the terminal."""
-    from rich.text import Text
-
     parts: list[RenderableType] = []
     if faults:
         began = min(fault.began_unix for fault in faults)
@@ -68,8 +65,6 @@ def render(faults: Sequence[Any], measures: ChaosMetrics, findings: Sequence[Fin
 
 def render_findings(findings: Sequence[Finding]) -> list[RenderableType]:
     """Render the audit table, with a note on the checks that must wait for a live run to end."""
-    from rich.text import Text
-
     table = _table("guarantee", "", "details")
     for one in findings:
         table.add_row(one.guarantee, VERDICTS[one.verdict], one.text)
@@ -123,9 +118,6 @@ def _fail_overs(measures: ChaosMetrics) -> Table:
 
 
 def _table(*columns: str) -> Table:
-    from rich import box
-    from rich.table import Table
-
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
     for column in columns:
         table.add_column(column)

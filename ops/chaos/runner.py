@@ -1,7 +1,5 @@
 """Driver for `FaultScheduler`: sends signals, shapes links, damages files and records each fault."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

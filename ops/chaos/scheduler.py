@@ -7,8 +7,6 @@ A fault whose target is not running is recorded as skipped; the scheduler never 
 a process frozen twice thaws when both faults end, and the newest fault on a link determines its shape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """A run's possible fault targets, checked up front so that a mistyped name is an error, not a skipped fault."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final

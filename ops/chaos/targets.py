@@ -3,8 +3,6 @@
 Processes of `isles up` are read from its log. See `isles.ops.chaos.compose` for compose projects.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`isles change`: change the budget or learning rate of a run, or the sync settings of a stopped one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -34,6 +32,7 @@ from isles.proto.config.loader import Config, Override, from_assignment
 from isles.proto.config.settings import RunSettings
 from isles.proto.run.record import RunRecord
 from isles.proto.transport.address import DEFAULT_BROKER
+lazy from isles.proto.observability.logs import make_logger
 
 SECTIONS: Final = ("run", "sync", "log")
 TEXT: Final = """Change the budget or learning rate of a run, or the sync settings of a stopped one.
@@ -135,8 +134,6 @@ def _report(record: RunRecord, changes: Changes, requested: Config) -> None:
     epoch = len(record.past_sync)
     settings = requested.section("log", LogSettings)
     if settings.file is not None:
-        from isles.proto.observability.logs import make_logger
-
         logger = make_logger("change", record.run, file=settings.file, level=settings.level)
         logger.info("run.changed", settings_epoch=epoch, changes=changes)
     click.echo(f"run {record.run}, settings epoch {epoch}: {format_changes(changes)}")

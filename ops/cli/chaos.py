@@ -1,7 +1,5 @@
 """`isles chaos`: inject faults into a live run and report their effect."""
 
-from __future__ import annotations
-
 import json
 import time
 from functools import partial
@@ -12,6 +10,10 @@ import click
 
 from isles.ops.cli.chaos_options import random_options, read_plan
 from isles.proto.errors import UsageError
+lazy from isles.ops.audit.invariants import has_passed
+lazy from isles.ops.chaos.live_run import inject_into_folder, inject_into_project
+lazy from isles.ops.chaos.report import render
+lazy from isles.ops.format import show
 
 EXIT_CHECK_FAILED: Final = 1
 
@@ -35,11 +37,6 @@ def build(name: str) -> click.Command:
     def chaos(plan: str, run_dir: Path | None, compose: str | None, is_json: bool, **options: Any) -> int:
         if (run_dir is None) == (compose is None):
             raise UsageError("name either a run folder (--run-dir DIR) or a compose project (--compose PROJECT)")
-        from isles.ops.audit.invariants import has_passed
-        from isles.ops.chaos.live_run import inject_into_folder, inject_into_project
-        from isles.ops.chaos.report import render
-        from isles.ops.format import show
-
         read = partial(read_plan, plan, options)
         if run_dir is not None:
             result = inject_into_folder(run_dir, plan, read, _print_progress)

@@ -1,7 +1,5 @@
 """Command-line options that select a fault plan, and plan loading."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,20 +1,24 @@
 """`isles check`: verify a run's guarantees from its store and logs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
 from isles.ops.cli.history import broker_endpoint, history_options
 from isles.proto.errors import UsageError
-
-if TYPE_CHECKING:
-    from isles.brokers.store.places import Place
-    from isles.ops.monitor.logs import Line
+lazy from isles.brokers.store.places import Place
+lazy from isles.brokers.store.urls import IndexUrl
+lazy from isles.ops.audit.collect import collect_evidence
+lazy from isles.ops.audit.invariants import check as check_invariants
+lazy from isles.ops.audit.invariants import has_passed
+lazy from isles.ops.audit.lost_blobs import check_bucket
+lazy from isles.ops.chaos.report import REPORT_NAME, digests_in, findings_as_json, render_findings
+lazy from isles.ops.format import show
+lazy from isles.ops.monitor.log_file import LINE_BYTES_MAX, LogFile
+lazy from isles.ops.monitor.logs import Line, parse
 
 EXIT_CHECK_FAILED: Final = 1
 
@@ -50,14 +54,6 @@ def build(name: str) -> click.Command:
         log: Path | None,
         is_json: bool,
     ) -> int:
-        from isles.brokers.store.urls import IndexUrl
-        from isles.ops.audit.collect import collect_evidence
-        from isles.ops.audit.invariants import check as check_invariants
-        from isles.ops.audit.invariants import has_passed
-        from isles.ops.audit.lost_blobs import check_bucket
-        from isles.ops.chaos.report import REPORT_NAME, digests_in, findings_as_json, render_findings
-        from isles.ops.format import show
-
         lines = None if log is None else read_lines(log)
         damaged = digests_in(run / REPORT_NAME) if isinstance(run, Path) else []
         endpoint = broker_endpoint(broker, key)
@@ -79,9 +75,6 @@ def build(name: str) -> click.Command:
 
 def read_lines(log: Path) -> Iterator[Line]:
     """Parse a log and its rotated parts, skipping lines from other programs. Raises UsageError if it is unreadable."""
-    from isles.ops.monitor.log_file import LINE_BYTES_MAX, LogFile
-    from isles.ops.monitor.logs import parse
-
     try:
         with click.open_file(str(log), "rb") as file:
             texts = LogFile(log).new_lines(is_last=True) if log.is_file() else file

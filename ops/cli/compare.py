@@ -1,7 +1,5 @@
 """`isles compare`: a table of runs, from their summaries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

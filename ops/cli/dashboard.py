@@ -1,14 +1,12 @@
 """`isles dashboard`: serve a run's web page and Prometheus metrics."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -18,10 +16,11 @@ from isles.ops.cli.run_source import open_source, source_parameters
 from isles.ops.dashboard import DEFAULT_HOST, DEFAULT_PORT, LIBRARIES
 from isles.ops.processes import container_log
 from isles.proto.transport.address import PORT_MAX
-
-if TYPE_CHECKING:
-    from isles.ops.dashboard.sinks import Sink
-    from isles.ops.monitor.source import RunSource
+lazy from isles.ops.admin.run_settings import public_settings
+lazy from isles.ops.dashboard.access import read_token
+lazy from isles.ops.dashboard.service import Dashboard
+lazy from isles.ops.dashboard.sinks import Sink, SinkWriter, TensorBoardSink, WandbSink
+lazy from isles.ops.monitor.source import RunSource
 
 WAIT_SECONDS: Final = 1.0
 OUTAGE_SECONDS: Final = 30.0
@@ -70,10 +69,6 @@ def build(name: str) -> click.Command:
         one. On loopback, /metrics then needs none.
         """
         require(*LIBRARIES)
-        from isles.ops.dashboard.access import read_token
-        from isles.ops.dashboard.service import Dashboard
-        from isles.ops.dashboard.sinks import SinkWriter
-
         token = read_token(token_file)
         with ExitStack() as stack, suppress(KeyboardInterrupt):
             stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
@@ -90,9 +85,6 @@ def build(name: str) -> click.Command:
 
 
 def _sinks(tensorboard: Path | None, wandb: str | None, source: RunSource) -> list[Sink]:
-    from isles.ops.admin.run_settings import public_settings
-    from isles.ops.dashboard.sinks import TensorBoardSink, WandbSink
-
     def read_settings() -> Mapping[str, object]:
         return public_settings(record) if (record := source.read_record(OUTAGE_SECONDS)) else {}
 

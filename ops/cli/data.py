@@ -1,11 +1,9 @@
 """`isles data`: show how a dataset will be read and which parts of it will be trained on."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 from pydantic import ValidationError
@@ -14,9 +12,16 @@ from isles.ops.cli.options import Number
 from isles.proto.config.loader import property_schema
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.settings import CLASSIFICATION, READING_SETTINGS, DataSettings
-
-if TYPE_CHECKING:
-    from isles.workers.trainer.data.dataset import PreparedData
+lazy from isles.workers.trainer.data.context import load_fitted
+lazy from isles.workers.trainer.data.dataset import (
+    PreparedData,
+    holds_images,
+    load_images,
+    load_labelled_text,
+    load_text,
+)
+lazy from isles.workers.trainer.models.adapter_source import open_model
+lazy from isles.workers.trainer.tasks.model_kinds import choose_kind
 
 BYTE_WINDOW: Final = 128
 """Window size for packed text when neither a model nor a context is given."""
@@ -84,9 +89,6 @@ def build(name: str) -> click.Command:
 def _load(
     settings: DataSettings, model: str | None, revision: str, trust_remote_code: bool, context: int | None
 ) -> PreparedData:
-    from isles.workers.trainer.data.context import load_fitted
-    from isles.workers.trainer.data.dataset import holds_images, load_images, load_labelled_text, load_text
-
     if not model:
         if settings.layout == CLASSIFICATION:
             return load_labelled_text(settings, None, BYTE_WINDOW)
@@ -94,9 +96,6 @@ def _load(
             return load_images(settings)
         # Token files are shown for any vocabulary, and records are shown whole unless a context was asked for.
         return load_text(settings, None, context or BYTE_WINDOW, vocab_size=1 << 31, truncate=context is not None)
-    from isles.workers.trainer.models.adapter_source import open_model
-    from isles.workers.trainer.tasks.model_kinds import choose_kind
-
     source = open_model(model, revision, trust_remote_code)
     task = choose_kind(source, settings.layout).task
     return load_fitted(partial(task.read_data, settings, source), task.choose_context(settings, source, context))

@@ -1,15 +1,14 @@
 """`isles doctor`: diagnose the connection to a broker, or a GPU, and suggest fixes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
+lazy from rich.text import Text
 
 from isles import __version__
 from isles.ops.cli.extras import require
@@ -18,11 +17,29 @@ from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.advice import advised
 from isles.proto.transport.address import DEFAULT_BROKER, Address, AnyAddress, WebSocketAddress
-
-if TYPE_CHECKING:
-    from isles.ops.doctor.findings import Finding, LocalMachine
-    from isles.ops.doctor.link import LinkMeasurements
-    from isles.proto.auth.keys import ClientKey
+lazy from isles.ops.doctor.device import examine_device
+lazy from isles.ops.doctor.findings import (
+    Finding,
+    LocalMachine,
+    is_healthy,
+    judge_broker,
+    judge_machine,
+    judge_name,
+    judge_ports,
+)
+lazy from isles.ops.doctor.link import LinkMeasurements, LinkProbe
+lazy from isles.ops.doctor.ports import probe_ports, resolve
+lazy from isles.ops.doctor.tcp_buffers import read_congestion_control, read_tcp_buffers
+lazy from isles.ops.doctor.training import examine_training
+lazy from isles.ops.doctor.websocket import check_hops
+lazy from isles.ops.format import counted, make_console, make_table
+lazy from isles.proto.auth.key_files import read_client_key, read_invite
+lazy from isles.proto.auth.keys import ClientKey
+lazy from isles.proto.runtime.resources import free_memory
+lazy from isles.proto.transport.dial import dial_with_key
+lazy from isles.proto.transport.websocket_options import WebSocketOptions
+lazy from isles.workers.learner.devices.selection import choose_device
+lazy from isles.workers.learner.settings import parse_device
 
 EXIT_CHECK_FAILED: Final = 1
 COLOURS: Final = {"ok": "green", "warning": "yellow", "wrong": "bold red"}
@@ -84,13 +101,9 @@ def build(name: str) -> click.Command:
 
         Exits with 1 if a check fails.
         """
-        from isles.ops.doctor.findings import is_healthy
-
         if invite is not None:
             if (run_dir, device) != (None, None):
                 raise click.UsageError("--invite cannot be combined with --run-dir or --device")
-            from isles.proto.auth.key_files import read_invite
-
             key, addresses = invite, read_invite(invite).broker
             broker = broker or (None if relay else addresses)
         if device is not None:
@@ -126,18 +139,11 @@ def examine_active(
 
 
 def _check_device(name: str, *, is_json: bool) -> int:
-    from isles.workers.learner.settings import parse_device
-
     try:
         name = parse_device(name)
     except ValueError as error:
         raise click.UsageError(f"--device {name!r:.40}: {error}") from error
     require("torch")
-    from isles.ops.doctor.device import examine_device
-    from isles.ops.doctor.findings import Finding, is_healthy
-    from isles.ops.doctor.training import examine_training
-    from isles.workers.learner.devices.selection import choose_device
-
     try:
         device = choose_device(name)
     except ConfigError as error:
@@ -160,10 +166,6 @@ def examine(
 
     `is_relay` says that `address` belongs to a relay. Raises only for an invalid key.
     """
-    from isles.ops.doctor.findings import is_healthy, judge_broker, judge_machine
-    from isles.ops.doctor.link import LinkProbe
-    from isles.proto.transport.dial import dial_with_key
-
     transport_key = key.for_relay() if key is not None and is_relay else key
     place = inspect_host()
     if isinstance(address, WebSocketAddress):
@@ -179,9 +181,6 @@ def examine(
 
 
 def _examine_ports(address: Address, timeout_seconds: float) -> list[Finding]:
-    from isles.ops.doctor.findings import judge_name, judge_ports
-    from isles.ops.doctor.ports import probe_ports, resolve
-
     resolved = resolve(address.host, timeout_seconds)
     findings = [judge_name(address.host, resolved)]
     if resolved.addresses:
@@ -190,15 +189,10 @@ def _examine_ports(address: Address, timeout_seconds: float) -> list[Finding]:
 
 
 def _examine_hops(address: WebSocketAddress, key: ClientKey | None, timeout_seconds: float) -> list[Finding]:
-    from isles.ops.doctor.findings import Finding
-    from isles.proto.transport.websocket_options import WebSocketOptions
-
     try:
         options = WebSocketOptions.of(address, key.invite.ca if key is not None and key.invite is not None else None)
     except ConfigError as error:
         return [Finding("setup", "wrong", str(error))]
-    from isles.ops.doctor.websocket import check_hops
-
     findings = check_hops(options, timeout_seconds)
     if key is None:
         advice = f"pass --key FILE with an invite, or a key from {advised('keys', 'new')}"
@@ -208,10 +202,6 @@ def _examine_hops(address: WebSocketAddress, key: ClientKey | None, timeout_seco
 
 def inspect_host() -> LocalMachine:
     """Read this host's isles version, free memory and free disk space, where available."""
-    from isles.ops.doctor.findings import LocalMachine
-    from isles.ops.doctor.tcp_buffers import read_congestion_control, read_tcp_buffers
-    from isles.proto.runtime.resources import free_memory
-
     disk = None
     with suppress(OSError):
         disk = shutil.disk_usage(Path.cwd()).free
@@ -221,15 +211,11 @@ def inspect_host() -> LocalMachine:
 def _read_key(path: Path | None) -> ClientKey | None:
     if path is None:
         return None
-    from isles.proto.auth.key_files import read_client_key
-
     return read_client_key(path)
 
 
 def as_json(broker: str, findings: list[Finding], measured: LinkMeasurements | None) -> dict[str, Any]:
     """Convert findings and measurements to JSON values, with times in seconds."""
-    from isles.ops.doctor.findings import is_healthy
-
     measures = {
         "round_trip_seconds": None if measured is None else measured.round_trip,
         "clock_ahead_seconds": None if measured is None else measured.clock_ahead_seconds,
@@ -241,10 +227,6 @@ def as_json(broker: str, findings: list[Finding], measured: LinkMeasurements | N
 
 
 def _print(title: str, findings: list[Finding]) -> None:
-    from rich.text import Text
-
-    from isles.ops.format import counted, make_console, make_table
-
     table = make_table(("check", ""), ())
     table.add_column("result and suggested fix")
     for finding in findings:

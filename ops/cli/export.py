@@ -1,13 +1,11 @@
 """`isles export`: the global parameters as a model folder or a safetensors file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -30,9 +28,8 @@ from isles.proto.messages import ReportInfo
 from isles.workers.trainer.tasks.base import SHARD_BYTES
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.saved_models import protect_models
-
-if TYPE_CHECKING:
-    from isles.workers.learner.comm.global_parameters import GlobalParameters
+lazy from isles.ops.admin.site_tensors import write_local_tensors
+lazy from isles.workers.learner.comm.global_parameters import GlobalParameters
 
 DTYPE_NAMES: Final = {
     "auto": "auto",
@@ -187,8 +184,6 @@ def build(name: str) -> click.Command:
                     )
                 )
         if rescue is not None:
-            from isles.ops.admin.site_tensors import write_local_tensors
-
             for message in write_local_tensors(rescue, path):
                 click.echo(message)
             click.echo(train_the_rest(rescue, path))

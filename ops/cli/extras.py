@@ -1,7 +1,5 @@
 """Turn a missing optional library into an error that names the extra to install."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`isles finish`: end a run before its budget is spent."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from contextlib import closing, suppress
@@ -19,6 +17,7 @@ from isles.ops.processes.child_process import isles_command
 from isles.ops.run_dir import RunFolder
 from isles.proto.messages import LowerBudget
 from isles.proto.runtime.advice import advised
+lazy from isles.ops.follow.report import print_new_summary
 
 TIMEOUT_SECONDS: Final = 60.0
 TEXT: Final = """End a run on all of its machines, now or after a cooldown. The workers submit their work and stop.
@@ -52,8 +51,6 @@ def _fraction(text: str) -> float:
 
 
 def _finish(run: Path | None, broker: str | None, key: Path | None, cooldown: float | None) -> int:
-    from isles.ops.follow.report import print_new_summary
-
     if run is None or broker is not None:
         endpoint = find_endpoint(broker, key, run)
         source = f"--broker {quote(str(endpoint.address))}" + (f" --key {quote(str(key))}" if key else "")

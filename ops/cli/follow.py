@@ -1,7 +1,5 @@
 """`isles follow` and `isles wait`: see a run through to its model and summary, however it was started."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

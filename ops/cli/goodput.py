@@ -1,14 +1,14 @@
 """`isles simulate goodput`: estimate the fraction of a fleet's time that is spent training."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
 from isles.ops.cli.options import SettingOption, settings_command
 from isles.ops.planning.goodput.published import CHIPS, LEARNERS
@@ -16,9 +16,12 @@ from isles.ops.planning.goodput.scenario import CHIPS_MAX, LEARNERS_MAX, Scenari
 from isles.ops.planning.goodput.sweep import SECTION, Sweep, run_sweep
 from isles.proto.config.loader import Override, parse_count
 from isles.proto.errors import UsageError
-
-if TYPE_CHECKING:
-    from isles.ops.planning.goodput.results import Outcome
+lazy from isles.ops.cli.extras import require
+lazy from isles.ops.format import make_console
+lazy from isles.ops.planning.goodput import report
+lazy from isles.ops.planning.goodput.plot import draw
+lazy from isles.ops.planning.goodput.results import Outcome
+lazy from isles.ops.terminal.plotting import check_plot
 
 SYSTEMS: Final[tuple[System, ...]] = ("data-parallel", "elastic", "decoupled")
 
@@ -124,13 +127,8 @@ def _run(  # a parameter for each option
     is_json: bool,
     plot: Path | None,
 ) -> int:
-    from isles.ops.cli.extras import require
-    from isles.ops.planning.goodput import report
-
     require("numpy")
     if plot is not None:
-        from isles.ops.terminal.plotting import check_plot
-
         check_plot(plot)
     setting, values = _varied(vary)
     sweep = Sweep(
@@ -151,8 +149,6 @@ def _run(  # a parameter for each option
     else:
         _print(varied, sweep, is_compared=is_compared)
     if plot is not None:
-        from isles.ops.planning.goodput.plot import draw
-
         draw(plot, varied, setting, is_compared=is_compared)
     return 0
 
@@ -170,9 +166,6 @@ def _varied(text: str | None) -> tuple[str, tuple[str, ...]]:
 
 
 def _print(varied: Sequence[tuple[str, Outcome]], sweep: Sweep, *, is_compared: bool) -> None:
-    from isles.ops.format import make_console
-    from isles.ops.planning.goodput import report
-
     console = make_console()
     outcomes = [one for _, one in varied]
     if sweep.has_rounds:
@@ -189,9 +182,6 @@ def _progress(count: int) -> Iterator[Callable[[], None]]:
     if not sys.stderr.isatty():
         yield lambda: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
-
     columns = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
         task = progress.add_task("", total=count)

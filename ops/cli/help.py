@@ -1,7 +1,5 @@
 """Two levels of help: `--help` shows common options and an example on one screen, `--help-all` every option."""
 
-from __future__ import annotations
-
 import copy
 from typing import Final, NamedTuple
 

@@ -1,13 +1,11 @@
 """`isles history`: list a run's versions, their inputs and the rejected contributions."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from functools import partial
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -16,10 +14,10 @@ from isles.ops.cli.store_options import PLACE
 from isles.ops.format import show
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.monitor.history import as_json, describe, json_pieces, newest
-
-if TYPE_CHECKING:
-    from isles.brokers.store.places import Place
-    from isles.ops.monitor.history_reader import HistoryReader
+lazy from isles.brokers.store.places import Place
+lazy from isles.ops.monitor.history_reader import HistoryReader, open_history
+lazy from isles.ops.monitor.rejections import find_rejections
+lazy from isles.ops.terminal.history import render
 
 LAST_SHOWN: Final = 10
 TIMEOUT_SECONDS: Final = 30.0
@@ -79,10 +77,6 @@ def build(name: str) -> click.Command:
         last: int | None,
         is_json: bool,
     ) -> int:
-        from isles.ops.monitor.history_reader import open_history
-        from isles.ops.monitor.rejections import find_rejections
-        from isles.ops.terminal.history import render
-
         with SpooledTemporaryFile(JSON_BYTES_IN_MEMORY, "w+", encoding="utf-8") as text:
             with open_history(run, broker_endpoint(broker, key), timeout, key) as reader:
                 num_max = last if last or is_json else LAST_SHOWN

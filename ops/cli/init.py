@@ -1,11 +1,9 @@
 """`isles init`: create a run from existing weights, in a run folder or on a running broker."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -24,9 +22,9 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
 from isles.workers.trainer.training.run_task import task_kind
-
-if TYPE_CHECKING:
-    from isles.proto.run.manifest import Manifest
+lazy from isles.ops.format import amount, fragments_text
+lazy from isles.ops.launcher.init_run import init_broker, init_folder, open_weights
+lazy from isles.proto.run.manifest import Manifest
 
 TEXT: Final = """Create a run whose initial parameters (version 0) are existing weights.
 
@@ -93,8 +91,6 @@ def _init(
     key: Path | None,
     timeout: float,
 ) -> int:
-    from isles.ops.launcher.init_run import init_broker, init_folder, open_weights
-
     if (run_dir is None) == (broker is None):
         raise click.UsageError("give either --run-dir or --broker")
     if run_dir is not None:
@@ -115,8 +111,6 @@ def _init(
 
 
 def _started_message(config: Config, weights: Path, manifest: Manifest) -> str:
-    from isles.ops.format import amount, fragments_text
-
     run = config.section("run", RunSettings)
     num_fragments = manifest.num_parameter_fragments
     fragments = fragments_text(num_fragments, has_buffers=len(manifest.fragments) > num_fragments)

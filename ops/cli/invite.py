@@ -1,7 +1,5 @@
 """`isles invite`: write one file with which a worker on another machine joins a run."""
 
-from __future__ import annotations
-
 import io
 import re
 import secrets

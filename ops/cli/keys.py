@@ -1,14 +1,15 @@
 """`isles keys`: create, list, rotate and revoke authentication keys."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
+lazy from rich import box
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from isles.ops.format import counted, make_console
 from isles.proto.auth.key_files import ALLOW_LIST_FILE, BROKER_FILE, BROKER_NAME
@@ -17,9 +18,8 @@ from isles.proto.auth.secret_files import locate_secret
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import UsageError
 from isles.proto.runtime.advice import advised
-
-if TYPE_CHECKING:
-    from isles.ops.admin.key_dir import BrokerRotation, KeyFolder
+lazy from isles.ops.admin.key_dir import BrokerRotation, KeyFolder
+lazy from isles.ops.cli.keys_deliver import build as build_delivery
 
 DEFAULT_FOLDER: Final = "keys"
 SHOWN: Final = 10
@@ -55,8 +55,6 @@ START: Final[dict[KeyRole, str]] = {
 
 def build(name: str) -> click.Command:
     group = click.Group(name, help=TEXT)
-    from isles.ops.cli.keys_deliver import build as build_delivery
-
     for command in (
         _new_command(),
         _list_command(),
@@ -95,8 +93,6 @@ def _name_argument() -> click.Argument:
 
 
 def _open(folder: Path, index: str | None) -> KeyFolder:
-    from isles.ops.admin.key_dir import KeyFolder
-
     return KeyFolder(folder, index)
 
 
@@ -162,10 +158,6 @@ def _list(folder: Path, index: str | None, is_json: bool) -> int:
     if is_json:
         click.echo(json.dumps(found, indent=2))
         return 0
-    from rich import box
-    from rich.table import Table
-    from rich.text import Text
-
     table = Table("name", "role", "made", "public key", "file", box=box.SIMPLE_HEAD, pad_edge=False)
     for entry in found["keys"]:
         made = datetime.fromtimestamp(entry["made_unix"], UTC).strftime("%Y-%m-%d %H:%M") if entry["made_unix"] else ""

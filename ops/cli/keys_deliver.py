@@ -3,8 +3,6 @@
 Meant for Compose and other declarative deployments. Repeating the call only propagates changes in the key folder.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final

@@ -20,15 +20,14 @@ A failed command prints a one-line error to standard error. The exit codes are:
     130  interrupted
 """
 
-from __future__ import annotations
-
 import errno
-import importlib
 import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from types import ModuleType
 from typing import Final, NamedTuple
+lazy from difflib import get_close_matches
 
 import click
 
@@ -39,6 +38,40 @@ from isles.ops.cli.spellings import add_spellings
 from isles.ops.processes import container_log
 from isles.proto.runtime.advice import shown_with
 from isles.proto.runtime.exit_collection import skip_last_collection
+lazy from isles.ops.cli import (
+    change,
+    chaos,
+    check,
+    compare,
+    dashboard,
+    data,
+    doctor,
+    export,
+    finish,
+    follow,
+    history,
+    init,
+    invite,
+    keys,
+    plan,
+    quarantine,
+    replay,
+    rollback,
+    sample,
+    services,
+    simulate,
+    status,
+    stop,
+    store,
+    supervise,
+    tail,
+    up,
+)
+lazy from isles.ops.cli.extras import missing_library
+lazy from isles.proto.config.credentials import redact
+lazy from isles.proto.errors import IslesError
+lazy from isles.proto.observability.logs import make_logger
+lazy from isles.proto.runtime.platforms import require_posix
 
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
@@ -51,50 +84,50 @@ RESULT_VARIABLE: Final = "COMPOSE_RESULT_DIR"
 
 
 class _Entry(NamedTuple):
-    module: str
-    """Imported when the command is used. Must define `build(name)`."""
+    load: Callable[[], ModuleType]
+    """Imports the command's module, which defines `build(name)`."""
     summary: str
 
 
 GROUPS: Final[dict[str, dict[str, _Entry]]] = {
     "Train": {
-        "up": _Entry("isles.ops.cli.up", "Run a complete training job, here or on SSH hosts."),
-        "data": _Entry("isles.ops.cli.data", "Preview how a dataset will be read and trained on."),
-        "init": _Entry("isles.ops.cli.init", "Create a run from existing weights."),
-        "sample": _Entry("isles.ops.cli.sample", "Generate text with a trained model."),
-        "compare": _Entry("isles.ops.cli.compare", "Print a table of runs, with their losses and settings."),
-        "export": _Entry("isles.ops.cli.export", "Write the trained model as a folder or a safetensors file."),
+        "up": _Entry(lambda: up, "Run a complete training job, here or on SSH hosts."),
+        "data": _Entry(lambda: data, "Preview how a dataset will be read and trained on."),
+        "init": _Entry(lambda: init, "Create a run from existing weights."),
+        "sample": _Entry(lambda: sample, "Generate text with a trained model."),
+        "compare": _Entry(lambda: compare, "Print a table of runs, with their losses and settings."),
+        "export": _Entry(lambda: export, "Write the trained model as a folder or a safetensors file."),
     },
     "Deploy across machines": {
-        "invite": _Entry("isles.ops.cli.invite", "Write a file with which another machine joins a run."),
-        "broker": _Entry("isles.ops.cli.services", "Run the broker, which routes and stores updates, or a relay."),
-        "outer": _Entry("isles.ops.cli.services", "Run the outer optimizer, which merges contributions."),
-        "worker": _Entry("isles.ops.cli.services", "Run one training worker."),
-        "evaluate": _Entry("isles.ops.cli.services", "Run an evaluator, which reports validation loss."),
-        "supervise": _Entry("isles.ops.cli.supervise", "Run a worker, evaluator or outer, and restart it if it fails."),
-        "follow": _Entry("isles.ops.cli.follow", "Write the final model and summary of a run without `isles up`."),
-        "wait": _Entry("isles.ops.cli.follow", "Block a script until `isles follow` has written the results."),
-        "keys": _Entry("isles.ops.cli.keys", "Create, list, rotate and revoke authentication keys."),
+        "invite": _Entry(lambda: invite, "Write a file with which another machine joins a run."),
+        "broker": _Entry(lambda: services, "Run the broker, which routes and stores updates, or a relay."),
+        "outer": _Entry(lambda: services, "Run the outer optimizer, which merges contributions."),
+        "worker": _Entry(lambda: services, "Run one training worker."),
+        "evaluate": _Entry(lambda: services, "Run an evaluator, which reports validation loss."),
+        "supervise": _Entry(lambda: supervise, "Run a worker, evaluator or outer, and restart it if it fails."),
+        "follow": _Entry(lambda: follow, "Write the final model and summary of a run without `isles up`."),
+        "wait": _Entry(lambda: follow, "Block a script until `isles follow` has written the results."),
+        "keys": _Entry(lambda: keys, "Create, list, rotate and revoke authentication keys."),
     },
     "Operate": {
-        "status": _Entry("isles.ops.cli.status", "Show a snapshot of a run's health, progress and workers."),
-        "tail": _Entry("isles.ops.cli.tail", "Print the logs of a run, one readable line per event."),
-        "dashboard": _Entry("isles.ops.cli.dashboard", "Serve a web page and Prometheus metrics for a run."),
-        "doctor": _Entry("isles.ops.cli.doctor", "Diagnose the connection to a broker, or a GPU."),
-        "history": _Entry("isles.ops.cli.history", "List the versions of a run and their inputs."),
-        "change": _Entry("isles.ops.cli.change", "Change a run's budget, learning rate or sync settings."),
-        "stop": _Entry("isles.ops.cli.stop", "Drain and stop a run of `isles up` from any shell."),
-        "finish": _Entry("isles.ops.cli.finish", "End a run early on all of its machines, and save the model."),
-        "rollback": _Entry("isles.ops.cli.rollback", "Take a run back to its weights from before a loss spike."),
-        "store": _Entry("isles.ops.cli.store", "Back up, restore or move a run."),
-        "unquarantine": _Entry("isles.ops.cli.quarantine", "End the quarantine of a worker."),
+        "status": _Entry(lambda: status, "Show a snapshot of a run's health, progress and workers."),
+        "tail": _Entry(lambda: tail, "Print the logs of a run, one readable line per event."),
+        "dashboard": _Entry(lambda: dashboard, "Serve a web page and Prometheus metrics for a run."),
+        "doctor": _Entry(lambda: doctor, "Diagnose the connection to a broker, or a GPU."),
+        "history": _Entry(lambda: history, "List the versions of a run and their inputs."),
+        "change": _Entry(lambda: change, "Change a run's budget, learning rate or sync settings."),
+        "stop": _Entry(lambda: stop, "Drain and stop a run of `isles up` from any shell."),
+        "finish": _Entry(lambda: finish, "End a run early on all of its machines, and save the model."),
+        "rollback": _Entry(lambda: rollback, "Take a run back to its weights from before a loss spike."),
+        "store": _Entry(lambda: store, "Back up, restore or move a run."),
+        "unquarantine": _Entry(lambda: quarantine, "End the quarantine of a worker."),
     },
     "Verify and plan": {
-        "check": _Entry("isles.ops.cli.check", "Check that a run lost no work."),
-        "replay": _Entry("isles.ops.cli.replay", "Recompute stored versions and compare them bit for bit."),
-        "chaos": _Entry("isles.ops.cli.chaos", "Inject faults into a live run and check the result."),
-        "simulate": _Entry("isles.ops.cli.simulate", "Simulate protocol faults or the goodput of a fleet."),
-        "plan": _Entry("isles.ops.cli.plan", "Predict whether a run pays, and the hardware that it needs."),
+        "check": _Entry(lambda: check, "Check that a run lost no work."),
+        "replay": _Entry(lambda: replay, "Recompute stored versions and compare them bit for bit."),
+        "chaos": _Entry(lambda: chaos, "Inject faults into a live run and check the result."),
+        "simulate": _Entry(lambda: simulate, "Simulate protocol faults or the goodput of a fleet."),
+        "plan": _Entry(lambda: plan, "Predict whether a run pays, and the hardware that it needs."),
     },
 }
 COMMANDS: Final = {name: entry for group in GROUPS.values() for name, entry in group.items()}
@@ -110,23 +143,19 @@ class Commands(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        from isles.proto.runtime.platforms import require_posix
-
         require_posix()
         entry = COMMANDS.get(cmd_name)
         if entry is None:
             return None
-        build: Callable[[str], click.Command] = importlib.import_module(entry.module).build
+        build: Callable[[str], click.Command] = entry.load().build
         return add_help(add_spellings(build(cmd_name)), cmd_name)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] not in COMMANDS and not ctx.resilient_parsing:  # set during shell completion
-            from difflib import get_close_matches
-
-            if near := get_close_matches(args[0], COMMANDS, n=1):
-                raise click.UsageError(f"No such command {args[0]!r}. Did you mean {near[0]!r}?", ctx)
+        is_unknown = args[0] not in COMMANDS and not ctx.resilient_parsing  # set during shell completion
+        if is_unknown and (near := get_close_matches(args[0], COMMANDS, n=1)):
+            raise click.UsageError(f"No such command {args[0]!r}. Did you mean {near[0]!r}?", ctx)
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -166,8 +195,6 @@ def run(arguments: Sequence[str] | None = None, hints: object = None) -> int:
 
 
 def _run(arguments: Sequence[str] | None, hints: object) -> int:
-    from isles.proto.errors import IslesError
-
     try:
         code = isles.main(args=arguments, prog_name="isles", standalone_mode=False, obj=hints)
     except click.exceptions.NoArgsIsHelpError as error:
@@ -186,8 +213,6 @@ def _run(arguments: Sequence[str] | None, hints: object) -> int:
     except Exception as error:  # noqa: BLE001 - tracebacks go to the log, not to the user
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
             return _report_error(f"the disk is full ({error}): free some space and try again", EXIT_FAILED)
-        from isles.ops.cli.extras import missing_library
-
         missing = missing_library(error)
         return _report_internal_error(error) if missing is None else _report_error(str(missing), missing.exit_code)
     return code if isinstance(code, int) else 0
@@ -203,8 +228,6 @@ def main() -> None:
 
 
 def _report_error(text: str, code: int) -> int:
-    from isles.proto.config.credentials import redact
-
     text = redact(" ".join(text.split()))
     if not container_log.logged("error", "process.failed", error=type(sys.exception()).__name__, text=text):
         with suppress(OSError):  # the exit code still reports the failure
@@ -223,8 +246,6 @@ def _click_message(error: click.ClickException) -> str:
 
 def _report_internal_error(error: Exception) -> int:
     if not getattr(error, "is_logged", False):
-        from isles.proto.observability.logs import make_logger
-
         logger = make_logger("command", "isles")
         logger.error("process.failed", error=type(error).__name__, text=str(error), exc_info=error)
     return _report_error(

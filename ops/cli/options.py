@@ -1,7 +1,5 @@
 """Generate command-line options from the settings models, and load the resulting configuration."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

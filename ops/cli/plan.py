@@ -1,15 +1,14 @@
 """`isles plan`: predict whether a run pays, and the hardware that it needs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
+lazy from rich.text import Text
 
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import SettingOption, setting_options, settings_command
@@ -26,9 +25,15 @@ from isles.proto.rules.sizing import choose_num_fragments
 from isles.proto.run.record import Scalar, SyncSettings
 from isles.workers.learner.settings import WorkerSettings, parse_memory
 from isles.workers.trainer.tasks.settings import TaskSettings
-
-if TYPE_CHECKING:
-    from isles.ops.planning.capacity.gpu import GpuPlan
+lazy from isles.ops.format import make_console
+lazy from isles.ops.planning.capacity import report
+lazy from isles.ops.planning.capacity.forecast import with_choices
+lazy from isles.ops.planning.capacity.gpu import GpuPlan, plan_gpu
+lazy from isles.ops.planning.capacity.plot import draw
+lazy from isles.ops.planning.capacity.pretrained import planned_task, with_model
+lazy from isles.ops.planning.payoff.answer import answer_json, answer_lines
+lazy from isles.ops.planning.payoff.estimate import estimate
+lazy from isles.ops.terminal.plotting import check_plot
 
 EXIT_DOES_NOT_FIT: Final = 1
 
@@ -127,8 +132,6 @@ def _run(
     if model is None and (revision or trust_remote_code):
         raise UsageError("--revision and --trust-remote-code need --model.")
     if plot is not None:
-        from isles.ops.terminal.plotting import check_plot
-
         check_plot(plot)
     source: dict[str, Scalar] = {"model": model, "revision": revision, "trust_remote_code": trust_remote_code}
     gpu, shows_sites = None, True
@@ -189,9 +192,6 @@ def _plan_model(
     if gpu_memory is not None and not gpu_bytes:
         raise UsageError(f"--gpu-memory {gpu_memory:.40} is not a size. Write it with its unit, such as 24GiB.")
     require("torch", "transformers")
-    from isles.ops.planning.capacity.gpu import plan_gpu
-    from isles.ops.planning.capacity.pretrained import planned_task, with_model
-
     task = planned_task({**config.sections["task"].model_dump(exclude_unset=True), **source})
     up = config.section("up", UpSettings)
     worker = config.section("worker", WorkerSettings).model_copy(update={"parallel": up.parallel})
@@ -201,14 +201,6 @@ def _plan_model(
 def _print(
     fleet: Fleet, gpu: GpuPlan | None, plot: Path | None, *, is_json: bool, shows_sites: bool, details: bool
 ) -> None:
-    from rich.text import Text
-
-    from isles.ops.format import make_console
-    from isles.ops.planning.capacity import report
-    from isles.ops.planning.capacity.forecast import with_choices
-    from isles.ops.planning.payoff.answer import answer_json, answer_lines
-    from isles.ops.planning.payoff.estimate import estimate
-
     found = estimate(fleet)
     settings = with_choices(found.settings)
     if is_json:
@@ -228,8 +220,6 @@ def _print(
         for part in parts:
             console.print(part, soft_wrap=True)
     if plot is not None:
-        from isles.ops.planning.capacity.plot import draw
-
         draw(plot, settings)
 
 

@@ -1,7 +1,5 @@
 """The form of `isles plan` that takes the command line of `isles up`, and runs a trial of it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -22,6 +20,8 @@ from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar, SyncSettings
 from isles.proto.runtime.cores import available_cores
+lazy from isles.ops.launcher.trial import run_trial
+lazy from isles.ops.planning.capacity.measure import measure_rates
 
 SECTION: Final = "plan"
 """Section name used in error messages. These settings exist only as flags."""
@@ -55,8 +55,6 @@ def plan_trial(
     allowed_writes: Sequence[str],
 ) -> Fleet:
     """Run the trial, and describe its fleet. `source` has the task settings that name the model."""
-    from isles.ops.launcher.trial import run_trial
-
     flags = [replace(one, key=KEYS_OF_UP.get(one.key.removeprefix(f"{SECTION}."), one.key)) for one in stated]
     own = [one for one in flags if one.key.startswith(f"{SECTION}.")]
     settings = resolve({SECTION: PlanSettings}, flags=own).section(SECTION, PlanSettings)
@@ -94,7 +92,5 @@ def _refuse_stored_run(requested: Config) -> None:
 
 
 def with_measured_rates(settings: PlanSettings) -> PlanSettings:
-    from isles.ops.planning.capacity.measure import measure_rates
-
     rates = measure_rates(settings.parameters // settings.num_fragments, settings.sync)
     return settings.model_copy(update={"rates": rates})

@@ -1,7 +1,5 @@
 """`isles unquarantine`: end a learner's quarantine early."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click
@@ -11,6 +9,8 @@ from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.errors import UsageError
 from isles.proto.runtime.advice import advised
 from isles.proto.transport.address import DEFAULT_BROKER
+lazy from isles.ops.admin.quarantine import end_quarantine
+lazy from isles.proto.run.ids import is_name
 
 
 def build(name: str) -> click.Command:
@@ -34,9 +34,6 @@ def build(name: str) -> click.Command:
         The broker quarantines a worker for `broker.quarantine_seconds` after `broker.quarantine_rejections`
         consecutive rejections. Fix the cause first: see the worker's last error or the log event `learner.quarantined`.
         """
-        from isles.ops.admin.quarantine import end_quarantine
-        from isles.proto.run.ids import is_name
-
         if not is_name(learner):
             raise UsageError(f"{learner!r:.80} is not a valid worker ID. {advised('status')} lists the workers.")
         end_quarantine(find_endpoint(broker, key, run_dir), learner, timeout)

@@ -1,24 +1,23 @@
 """`isles replay`: recompute a run's versions from its history and compare them bit for bit."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from isles.ops.audit.replay import replay_run
 from isles.ops.cli.history import broker_endpoint, chosen_fragments, history_options
 from isles.ops.cli.options import Number
 from isles.proto.errors import StoreError
-
-if TYPE_CHECKING:
-    from isles.brokers.store.places import Place
-    from isles.outer.replay import Kind, Replayed
+lazy from isles.brokers.store.places import Place
+lazy from isles.ops.monitor.history_reader import open_history
+lazy from isles.outer.replay import Kind, Replayed
 
 EXIT_CODES: Final[dict[Kind, int]] = {"differs": 1, "unreadable": StoreError.exit_code, "outrun": 8}
 """Exit code per kind of difference, in order of precedence."""
@@ -54,8 +53,6 @@ def build(name: str) -> click.Command:
         to: int | None,
         is_json: bool,
     ) -> int:
-        from isles.ops.monitor.history_reader import open_history
-
         with open_history(run, broker_endpoint(broker, key), timeout, key) as reader:
             results = replay_run(reader, chosen_fragments(reader, fragment), to, None if is_json else _progress_bar)
         is_equal = all(one.difference is None for one in results)
@@ -73,9 +70,6 @@ def build(name: str) -> click.Command:
 @contextmanager
 def _progress_bar(total: int) -> Iterator[Callable[[int, int], None]]:
     """Show a progress bar if standard error is a terminal."""
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
-
     console = Console(stderr=True)
     if not console.is_terminal:
         yield lambda _fragment, _version: None

@@ -1,7 +1,5 @@
 """The command that trains the rest of a run whose model was exported from a worker's checkpoint."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Final

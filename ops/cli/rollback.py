@@ -1,14 +1,12 @@
 """`isles rollback`: list the points that a run can return to, or take a stopped run back to one."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -16,10 +14,8 @@ from isles.ops.cli.options import Number
 from isles.ops.cli.store_options import PLACE
 from isles.ops.format import counted, make_table, percent, show
 from isles.proto.runtime.advice import advised
-
-if TYPE_CHECKING:
-    from isles.brokers.store.places import Place
-    from isles.ops.admin.rollback import PointList
+lazy from isles.brokers.store.places import Place
+lazy from isles.ops.admin.rollback import PointList, list_points, roll_back_run
 
 TEXT: Final = """List the points that a run can return to, or take a stopped run back to one.
 
@@ -58,8 +54,6 @@ def build(name: str) -> click.Command:
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of text.")
     @click.option("--shown-as", default="", hidden=True)  # the command in hints; Compose gives that of the host
     def rollback(run: Place, to: int | str | None, output: tuple[Path, ...], is_json: bool, shown_as: str) -> int:
-        from isles.ops.admin.rollback import list_points, roll_back_run
-
         before = list_points(run) if to == "best" and not is_json else None
         undo = None if to is None else roll_back_run(run, to, partial(click.echo, err=True), output)
         found = list_points(run)

@@ -1,17 +1,13 @@
 """The `[RUN | --broker ADDRESS --key FILE]` parameters of the commands that show a run."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.transport.address import DEFAULT_BROKER
-
-if TYPE_CHECKING:
-    from isles.ops.monitor.source import RunSource
+lazy from isles.ops.monitor.source import RunSource
+lazy from isles.ops.settings import UpSettings
 
 
 def source_parameters() -> list[click.Parameter]:
@@ -27,16 +23,12 @@ def source_parameters() -> list[click.Parameter]:
 
 def default_run() -> Path | None:
     """Return the folder of a bare `isles up`, if it exists here."""
-    from isles.ops.settings import UpSettings
-
     folder: Path = UpSettings.model_fields["run_dir"].default
     return folder if folder.is_dir() else None
 
 
 def open_source(run: Path | None, broker: str | None, key: Path | None, *, wants_newest: bool = False) -> RunSource:
     """Create a source for these parameters. Start it with `with`."""
-    from isles.ops.monitor.source import RunSource
-
     if run is not None and broker is not None:
         raise click.UsageError("Pass either --broker or a run folder, not both.")
     return RunSource(find_endpoint(broker, key, None) if run is None else run, key, wants_newest=wants_newest)

@@ -1,7 +1,5 @@
 """`isles sample`: generate text with a trained model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The long-running commands `isles broker`, `outer`, `worker` and `evaluate`."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import importlib
@@ -44,6 +42,7 @@ from isles.workers.trainer.data.streaming.retry import PATIENCE, Patience
 from isles.workers.trainer.tasks.discovery import check_task
 from isles.workers.trainer.tasks.hf_versions import check_hf_versions
 from isles.workers.trainer.tasks.settings import TaskSettings
+lazy from isles.brokers import service as broker_service
 
 PARENT_GRACE_SECONDS: Final = 5.0
 """Time to shut down after the supervisor dies. The process then exits itself, since nothing else would kill it."""
@@ -64,13 +63,11 @@ class _Process:
 
 
 def _serve_broker(config: Config, logger: Logger, should_stop: threading.Event) -> int:
-    from isles.brokers.service import serve
-
-    return serve(config.section("broker", BrokerSettings), logger=logger, should_stop=should_stop)
+    return broker_service.serve(config.section("broker", BrokerSettings), logger=logger, should_stop=should_stop)
 
 
 def _serve_outer(config: Config, logger: Logger, should_stop: threading.Event) -> int:
-    from isles.outer.service import serve
+    from isles.outer.service import serve  # noqa: PLC0415 - here, so that `process.loaded` counts it
 
     require("numpy", "zstandard")  # fail early: the outer imports them only once a run exists
     _log_loaded(logger)
@@ -81,7 +78,7 @@ def _serve_worker(config: Config, logger: Logger, should_stop: threading.Event) 
     use_expandable_segments()
     check_task(config.section("run", RunSettings).task)
     with _without_garbage_collection():
-        from isles.workers.trainer.training.worker import serve
+        from isles.workers.trainer.training.worker import serve  # noqa: PLC0415
 
         # Every torch optimizer imports this, which takes as long as torch itself. Count it as import time.
         importlib.import_module("torch._dynamo")
@@ -93,7 +90,7 @@ def _serve_evaluator(config: Config, logger: Logger, should_stop: threading.Even
     use_expandable_segments()
     check_task(config.section("run", RunSettings).task)
     with _without_garbage_collection():
-        from isles.workers.trainer.training.evaluator import serve
+        from isles.workers.trainer.training.evaluator import serve  # noqa: PLC0415
     _log_loaded(logger)
     return serve(config, logger=logger, should_stop=should_stop)
 

@@ -1,7 +1,5 @@
 """`isles simulate` and its subcommand `faults`. The other subcommand is in `isles.ops.cli.goodput`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
@@ -13,10 +11,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from isles import __version__
 from isles.ops.cli import goodput
 from isles.ops.cli.options import Number
+lazy from isles.ops.simulation.mutations import MUTATIONS, without
+lazy from isles.ops.simulation.seeds import explore
+lazy from isles.ops.simulation.simulator import Simulator
 
 if TYPE_CHECKING:
     from isles.ops.simulation.simulator import Report
@@ -141,8 +144,6 @@ class _Tally:
 
 def run(options: Options) -> int:
     """Run the seeds and return 0 if all pass."""
-    from isles.ops.simulation.mutations import MUTATIONS
-
     if options.without and options.without not in MUTATIONS:
         raise click.BadParameter(f"no such rule; there are {', '.join(MUTATIONS)}", param_hint="--without")
     if options.trace:
@@ -153,9 +154,6 @@ def run(options: Options) -> int:
 
 
 def _trace(options: Options) -> int:
-    from isles.ops.simulation.mutations import without
-    from isles.ops.simulation.simulator import Simulator
-
     assert options.seed is not None
     with without(options.without) if options.without else nullcontext():
         simulator = Simulator(options.seed, note=click.echo)
@@ -166,8 +164,6 @@ def _trace(options: Options) -> int:
 
 
 def _explore(options: Options) -> int:
-    from isles.ops.simulation.seeds import explore
-
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
     tally, began = _Tally(), time.monotonic()
     num_jobs = min(options.jobs, len(seeds))
@@ -242,9 +238,6 @@ def _lines(began: float) -> Callable[[_Tally], None]:
 
 @contextmanager
 def _bar(num_seeds: int) -> Iterator[Callable[[_Tally], None]]:
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
-
     columns = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), TextColumn("{task.fields[failed]} failed"))
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
         task = progress.add_task("", total=num_seeds, failed=0)

@@ -1,7 +1,5 @@
 """Alternative spellings that every command accepts, applied once when the command is built."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`isles status`: show a run's state as tables or JSON, once or continuously."""
 
-from __future__ import annotations
-
 import json
 import math
 import time
@@ -9,9 +7,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
+lazy from rich.console import Group
+lazy from rich.live import Live
 
 from isles.ops.cli.options import Timeout
 from isles.ops.cli.run_source import default_run, open_source, source_parameters
@@ -19,10 +19,11 @@ from isles.ops.format import make_console, show
 from isles.ops.monitor.status_json import view_as_json
 from isles.proto.errors import RefusedError, UnreachableError
 from isles.proto.runtime.advice import advised
-
-if TYPE_CHECKING:
-    from isles.ops.monitor.source import RunSource
-    from isles.ops.monitor.view import RunView
+lazy from isles.ops.monitor.crashes import CRASH_FINDINGS
+lazy from isles.ops.monitor.source import RunSource
+lazy from isles.ops.monitor.view import RunView
+lazy from isles.ops.run_dir import RunFolder
+lazy from isles.ops.terminal.status import render, render_line, render_screen
 
 LINE_SECONDS: Final = 10.0
 """Interval between lines of `--watch` in a file or pipe, while the run's health stays the same."""
@@ -60,9 +61,6 @@ def build(name: str) -> click.Command:
         from a crash. Either also ends --watch.
         A failed run counts as critical while its broker runs, and as stopped afterwards.
         """
-        from isles.ops.run_dir import RunFolder
-        from isles.ops.terminal.status import render
-
         default = default_run() if run is None and broker is None and key is None else None
         if default is not None and RunFolder(default).is_locked():
             run = default
@@ -93,8 +91,6 @@ def build(name: str) -> click.Command:
 
 
 def _has_crash(view: RunView) -> bool:
-    from isles.ops.monitor.crashes import CRASH_FINDINGS
-
     return any(one.name in CRASH_FINDINGS for one in view.health.findings)
 
 
@@ -106,11 +102,6 @@ def _is_last(view: RunView, *, is_checking: bool) -> bool:
 
 def _watch(source: RunSource, until: Callable[[RunView], bool], *, is_json: bool) -> RunView:
     """Show views up to the first that satisfies `until`, and return that."""
-    from rich.console import Group
-    from rich.live import Live
-
-    from isles.ops.terminal.status import render_line, render_screen
-
     console = make_console()
     if console.is_interactive and not is_json:
         with Live(console=console, auto_refresh=False) as live:

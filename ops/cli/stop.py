@@ -1,7 +1,5 @@
 """`isles stop`: drain and stop a running `isles up` from another shell."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 
@@ -9,6 +7,8 @@ import click
 
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
+lazy from isles.ops.follow.report import print_new_summary
+lazy from isles.ops.launcher.stop_requests import stop_run
 
 TEXT: Final = """Stop the `isles up` of a run folder as Ctrl-C would, and print its summary.
 
@@ -23,9 +23,6 @@ def build(name: str) -> click.Command:
 
 
 def _stop(run: Path) -> int:
-    from isles.ops.follow.report import print_new_summary
-    from isles.ops.launcher.stop_requests import stop_run
-
     folder = RunFolder(run)
     if not folder.is_locked() or not run.is_dir():
         if not folder.config.exists():

@@ -1,18 +1,17 @@
 """`isles store`: back up, restore and move a run."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import click
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn
 
 from isles.ops.cli.store_options import PLACE
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.quantities import bytes_text
-
-if TYPE_CHECKING:
-    from isles.brokers.store.places import Place
+lazy from isles.brokers.store.places import Place
+lazy from isles.brokers.store.urls import BlobsUrl, IndexUrl
+lazy from isles.ops.admin.store_adopt import adopt_store
+lazy from isles.ops.admin.store_copy import copy_store
 
 
 def build(name: str) -> click.Command:
@@ -34,12 +33,6 @@ def build(name: str) -> click.Command:
 
         Key files, logs and workers' checkpoints are not copied. To move a run, stop it first.
         """
-        from rich.console import Console
-        from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn
-
-        from isles.brokers.store.urls import BlobsUrl
-        from isles.ops.admin.store_copy import copy_store
-
         url, console = None if blobs is None else BlobsUrl.parse(blobs), Console(stderr=True)
         columns = BarColumn(), DownloadColumn(), TimeRemainingColumn()
         with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
@@ -73,9 +66,6 @@ def build(name: str) -> click.Command:
 
         No object that is in the bucket now is deleted for broker.orphan_seconds, a day by default.
         """
-        from isles.brokers.store.urls import BlobsUrl, IndexUrl
-        from isles.ops.admin.store_adopt import adopt_store
-
         url = IndexUrl.parse(index)
         done = adopt_store(url, None if blobs is None else BlobsUrl.parse(blobs), may_roll_back=roll_back)
         click.echo(f"{url} is now the index of {done.blobs}")

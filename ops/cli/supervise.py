@@ -1,7 +1,5 @@
 """`isles supervise`: restart one worker, evaluator or outer until that is hopeless, and keep the broker informed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`isles tail`: follow the logs of a run, one readable line per event."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -1,7 +1,5 @@
 """`isles up`: run a complete, supervised training job from one machine."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Sequence
@@ -43,6 +41,7 @@ from isles.proto.config.settings import RunSettings
 from isles.workers.trainer.tasks.discovery import check_task
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.training.run_task import task_kind
+lazy from isles.ops.launcher.detach import detach
 
 TEXT: Final = """Train here or on SSH hosts, with a broker, an outer optimizer, workers and an evaluator.
 
@@ -170,8 +169,6 @@ def _up(
     event_command = [] if on_event is None else parse_command(on_event)
     folder = RunFolder(requested.section("up", UpSettings).run_dir)
     if is_detached:
-        from isles.ops.launcher.detach import detach
-
         if is_json:
             raise click.UsageError("--detach returns before the summary of --json exists. Read RUN/summary.json later")
         return detach(folder, click.get_current_context().meta["without_detach"])

@@ -5,8 +5,6 @@ between them, and prevent restarts that cannot succeed. A worker, the evaluator 
 and any other command in this process.
 """
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import math
@@ -21,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 import click
 
@@ -59,12 +57,40 @@ from isles.workers.learner.settings import (
     WORKER_DEVICES_VARIABLE,
     parse_device,
 )
-
-if TYPE_CHECKING:
-    from isles.ops.compose.flags import Flags
-    from isles.ops.compose.region import Region
-    from isles.ops.compose.script_files import ScriptFiles
-    from isles.ops.monitor.client import BrokerEndpoint
+lazy from isles.brokers.settings import BrokerSettings
+lazy from isles.brokers.store.places import parse_place
+lazy from isles.ops.cli.supervise import supervisor_of
+lazy from isles.ops.compose.dashboard import publish
+lazy from isles.ops.compose.env import (
+    ENV_FILE,
+    dropped_text,
+    emptied_regions,
+    forwarded_values,
+    given_variables,
+    hide_file,
+    unused_variables,
+)
+lazy from isles.ops.compose.flags import Flags, parse_flags
+lazy from isles.ops.compose.forms import forms_of
+lazy from isles.ops.compose.links import InputLinks, set_link
+lazy from isles.ops.compose.next_run import RunVolumes
+lazy from isles.ops.compose.plan import TextLogger, enter_plan, share_of_plan
+lazy from isles.ops.compose.prepare import prepare_next, prepare_run, read_run, stated_settings
+lazy from isles.ops.compose.progress import serve
+lazy from isles.ops.compose.project import entered
+lazy from isles.ops.compose.region import Region
+lazy from isles.ops.compose.requirements import install, remove_unused
+lazy from isles.ops.compose.results import SHARED_UMASK, ComposeHints, share_folder
+lazy from isles.ops.compose.script import await_run, execute
+lazy from isles.ops.compose.script_edits import journal_of, last_edit
+lazy from isles.ops.compose.script_files import ScriptFiles
+lazy from isles.ops.follow.event_command import parse_command
+lazy from isles.ops.follow.waiting import wait_for_scripts
+lazy from isles.ops.launcher.mirror import WorkingDirectory
+lazy from isles.ops.monitor.client import BrokerEndpoint
+lazy from isles.ops.monitor.status_poller import poll_broker
+lazy from isles.ops.run_dir import RunFolder
+lazy from isles.workers.trainer.training.run_task import task_kind
 
 ROOT: Final = advice.container_root()
 KEYS_DIR: Final = ROOT / "keys"
@@ -160,12 +186,8 @@ def main(arguments: Sequence[str]) -> int:
     if command == "plan-keys":
         return _logging_errors("keys", _deliver_plan)
     if command == "trial":
-        from isles.ops.compose.plan import TextLogger
-
         return _logging_errors("plan", partial(_plan, arguments[1:]), TextLogger())
     if command == "progress":
-        from isles.ops.compose.progress import serve
-
         serve(foreground.socket_path())
     return _run_with_share(command, arguments)
 
@@ -175,9 +197,6 @@ def _input_folder() -> Path:
 
 
 def _script_files() -> ScriptFiles:
-    from isles.ops.compose.script_files import ScriptFiles
-    from isles.ops.launcher.mirror import WorkingDirectory
-
     return ScriptFiles(WorkingDirectory(INPUT_DIR, SCRIPT_DIR, _input_folder()), RESULT_DIR)
 
 
@@ -196,8 +215,6 @@ def _run_with_share(command: str, arguments: Sequence[str]) -> int:
         make_logger("container", command).warning("settings.ignored", keys=kept, text=text)
     _set_default("REPLICAS", share.replicas)
     if command == "dashboard" and "DASHBOARD_ADDRESS" in os.environ:
-        from isles.ops.compose.dashboard import publish
-
         with suppress(ConfigError):  # the command reports a bad key
             publish(os.environ, KEYS_DIR / "dashboard.key")
     if command == "follow" and foreground.socket_path().parent.is_dir():
@@ -217,9 +234,6 @@ def _run_with_share(command: str, arguments: Sequence[str]) -> int:
 
 def _use_earlier_inputs(arguments: Sequence[str]) -> None:
     """If a command reads an earlier run, replace the inputs from FLAGS by those in that run's summary."""
-    from isles.ops.compose.results import SHARED_UMASK
-    from isles.ops.run_dir import RunFolder
-
     os.umask(SHARED_UMASK)
     for before, word in itertools.pairwise(arguments):
         path = Path(word.removeprefix("--run-dir="))
@@ -248,10 +262,6 @@ def _run_with_inputs(arguments: Sequence[str], share: Share) -> int:
 
 
 def _run_script(share: Share, script: Script, logger: Logger) -> None:
-    from isles.ops.compose.project import entered
-    from isles.ops.compose.requirements import install
-    from isles.ops.compose.script import await_run, execute
-
     with _worker_slot(share):
         files = _script_files()
         if script.requirements:  # while a region waits for home
@@ -272,8 +282,6 @@ def _script_version(store: str) -> str:
 @lru_cache(maxsize=1)
 def _script_version_at(_share_time: int, store: str) -> str:
     """Look for edits once for each `docker compose up`, so that saving a file starts no script."""
-    from isles.ops.compose.script_edits import journal_of, last_edit
-
     script, edit = Share.read(KEYS_DIR).script, last_edit(journal_of(SCRIPT_DIR.parent, store))
     return digest_of((script.model_dump_json() + edit).encode()) if script else ""
 
@@ -283,9 +291,6 @@ def _supervise(arguments: Sequence[str], share: Share) -> int:
 
     Every `docker compose up` runs the service `keys`, and a reboot does not. So a new share asks for another try.
     """
-    from isles.ops.cli.supervise import supervisor_of
-    from isles.ops.compose.results import SHARED_UMASK
-
     os.environ[SUPERVISED_VARIABLE] = "1"
     supervisor = supervisor_of([*CONTAINER_ENTRY, *arguments], _script_version if share.script else None)
     with ExitStack() as stack:
@@ -299,8 +304,6 @@ def _supervise(arguments: Sequence[str], share: Share) -> int:
 
 def _run_with_results(arguments: Sequence[str]) -> int:
     """Run a command in a container that has the host's result folder."""
-    from isles.ops.compose.results import SHARED_UMASK, ComposeHints
-
     os.umask(SHARED_UMASK)
     host_folder, project = Path(os.environ[RESULT_VARIABLE]), project_name()
     endpoints: list[BrokerEndpoint] = []
@@ -317,9 +320,6 @@ def _run_with_results(arguments: Sequence[str]) -> int:
 
 def _await_files(host_folder: Path, endpoint: BrokerEndpoint) -> None:
     """Wait for what the scripts save after their run has finished, so that `docker compose down` is then safe."""
-    from isles.ops.follow.waiting import wait_for_scripts
-    from isles.ops.monitor.status_poller import poll_broker
-
     if (files := _script_files()).is_running:
         click.echo("Waiting for the script to end.", err=True)
         with closing(poll_broker(endpoint)) as poller:
@@ -365,9 +365,6 @@ def _logging_errors(service: str, work: Callable[[Logger], None], logger: Logger
 
 def _deliver_region(logger: Logger) -> None:
     """Do the work of the service `keys` on a region's own machine."""
-    from isles.ops.compose.env import hide_file
-    from isles.ops.compose.region import Region
-
     region = Region.read(PROJECT_DIR)
     hide_file(INPUT_DIR / region.file_name, INVITE_MASK)
     logger.info("keys.delivered", num_keys=len(region.keys), actions=region.deliver(KEYS_DIR, USER))
@@ -377,11 +374,6 @@ def _deliver_region(logger: Logger) -> None:
 
 def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
-    from isles.ops.compose.env import ENV_FILE, dropped_text, emptied_regions, given_variables, hide_file
-    from isles.ops.compose.forms import forms_of
-    from isles.ops.compose.results import share_folder
-    from isles.workers.trainer.training.run_task import task_kind
-
     clone, given, compose = Clone.at(PROJECT_DIR), given_variables(PROJECT_DIR), compose_command(project_name())
     clone.check_owns(OWNER_FILE)
     hide_file(INPUT_DIR / ENV_FILE, ENV_MASK)
@@ -419,9 +411,6 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
 
 def _deliver_plan(logger: Logger) -> None:
     """Do for the service `plan` what `keys` does for the workers, which would reach those of a running run."""
-    from isles.ops.compose.env import ENV_FILE, given_variables, hide_file
-    from isles.ops.compose.plan import share_of_plan
-
     hide_file(INPUT_DIR / ENV_FILE, ENV_MASK)
     _link_data(Clone.at(PROJECT_DIR), logger, has_script=True)
     counts = {region: int(count or 0) for region, count in (one.split("=") for one in os.environ["REGIONS"].split())}
@@ -433,9 +422,6 @@ def _deliver_plan(logger: Logger) -> None:
 
 
 def _plan(given: Sequence[str], logger: Logger) -> NoReturn:
-    from isles.ops.compose.plan import enter_plan
-    from isles.ops.launcher.mirror import WorkingDirectory
-
     if (share := Share.read(KEYS_DIR)).refusal:
         raise ConfigError(share.refusal)
     if DATA_DIR.is_dir():
@@ -446,9 +432,6 @@ def _plan(given: Sequence[str], logger: Logger) -> NoReturn:
 
 def _read_flags(regions: dict[str, int], given: dict[str, str], logger: Logger) -> Flags:
     """Parse FLAGS, add the values of `--forward-env`, and name the variables in `.env` that nothing reads."""
-    from isles.ops.compose.env import forwarded_values, unused_variables
-    from isles.ops.compose.flags import parse_flags
-
     forwarded = None
     try:
         with shown_with(Forms(sources=given)):  # this service has no share
@@ -464,8 +447,6 @@ def _read_flags(regions: dict[str, int], given: dict[str, str], logger: Logger) 
 
 def _link_data(clone: Clone, logger: Logger, *, has_script: bool) -> None:
     """Write `INPUT_VIEW`. The built-in worker checks the files that it is given, and so needs no other warning."""
-    from isles.ops.compose.links import InputLinks, set_link
-
     links = InputLinks.of(os.environ, clone.path, INPUT_DIR, DATA_DIR)
     if (text := links.place_data(DATA_PLACE)) and has_script:
         logger.warning("input.unreachable", text=text)
@@ -482,13 +463,6 @@ def _claim(_logger: Logger) -> None:
 
 
 def _prepare(logger: Logger) -> None:
-    from isles.brokers.store.places import parse_place
-    from isles.ops.compose.next_run import RunVolumes
-    from isles.ops.compose.prepare import prepare_next, prepare_run, read_run, stated_settings
-    from isles.ops.compose.requirements import install, remove_unused
-    from isles.ops.compose.results import SHARED_UMASK
-    from isles.ops.follow.event_command import parse_command
-
     os.umask(SHARED_UMASK)
     share = Share.read(KEYS_DIR)
     store = parse_place(os.environ.get(variable_name("broker.index")) or str(STORE_DIR))
@@ -526,8 +500,6 @@ def _await_client(host: str) -> None:
 
     A compose file cannot tell ASIA=0 from ASIA=2, so it has the container in both cases.
     """
-    from isles.brokers.settings import BrokerSettings
-
     port = int(os.environ.get(variable_name("broker.port")) or BrokerSettings().port)
     with socket.create_server((host, port)) as listener:
         listener.accept()[0].close()

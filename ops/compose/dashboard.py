@@ -1,7 +1,5 @@
 """The dashboard's address and token under Compose, where the host publishes its port."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import MutableMapping
 from pathlib import Path

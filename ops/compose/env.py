@@ -1,7 +1,5 @@
 """Name the parts of Compose's `.env` that have no effect, and hide that file from the containers."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """Parse the variable FLAGS with the options of `isles up`, and divide it among the Compose services."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The forms of advised commands and variables in each service, which the host's user can follow."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Check that a container can read the model and the data, without loading them."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Iterator, Mapping
@@ -16,6 +14,10 @@ from isles.proto.errors import UnreachableError, UsageError
 from isles.workers.trainer.data.settings import HUB_PREFIX, DataSettings, is_url, split_sources
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import SOURCES
+lazy from isles.workers.trainer.data.hub import HubDataset
+lazy from isles.workers.trainer.data.notes import Notes
+lazy from isles.workers.trainer.data.sources import local_text_splits
+lazy from isles.workers.trainer.models.pretrained import ModelSource
 
 USER: Final = 10001
 """The user of the images."""
@@ -84,15 +86,9 @@ def check_on_hub(inputs: list[Input], settings: TaskSettings) -> None:
         revision = revisions[0] if len(revisions) == 1 else ""
         with suppress(UnreachableError):
             if name in DataSettings.model_fields:
-                from isles.workers.trainer.data.hub import HubDataset
-                from isles.workers.trainer.data.notes import Notes
-                from isles.workers.trainer.data.sources import local_text_splits
-
                 local_text_splits(source, "--" + name.replace("_", "-"), Notes(), settings.data_version)
                 HubDataset(source, revision)
             else:
-                from isles.workers.trainer.models.pretrained import ModelSource
-
                 _ = ModelSource(source, revision).published_folder
 
 

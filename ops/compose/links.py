@@ -4,8 +4,6 @@ A link holds a path of the host, and the input folder is read-only. So the servi
 in a volume: a tree of links, in which those into DATA_DIR lead to its mount point, and all others to the input folder.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -4,8 +4,6 @@ The new run is prepared in `runs/.draft` of the store's volume. Renaming that to
 later start completes it. Meanwhile the volume has no index, so a broker refuses it.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

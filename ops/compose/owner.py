@@ -1,7 +1,5 @@
 """Tell the clone that started a Compose run from other clones, which have the same project name and so its volumes."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`docker compose run --rm plan`: `isles plan` for the run that `.env` describes. It uses no volume of a run."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

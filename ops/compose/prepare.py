@@ -1,7 +1,5 @@
 """The Compose service `prepare`: check the inputs, and change the stored run, or create one if no worker here will."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -52,6 +50,7 @@ from isles.workers.trainer.training.run_task import (
     task_kind,
     task_name,
 )
+lazy from isles.brokers.store.shared import SharedStore
 
 CREATE_SECONDS: Final = 300.0
 """Longest time without progress while a new run is stored."""
@@ -218,8 +217,6 @@ def read_run(store: Place) -> tuple[RunRecord | None, Status | None]:
     if isinstance(store, Path):
         exists = (store / INDEX_NAME).is_file()
     else:
-        from isles.brokers.store.shared import SharedStore
-
         with closing(SharedStore(store)) as shared:
             exists = shared.exists()
     if not exists:

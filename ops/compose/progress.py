@@ -1,7 +1,5 @@
 """The Compose service `progress`: print as plain text what the other services send for a person."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """Set a worker's container up for the user's project: its working directory, packages and variables."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A region on its own machine: divide its invite between its relay and its workers."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from contextlib import chdir

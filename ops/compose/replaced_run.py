@@ -1,7 +1,5 @@
 """Write the results of a run that NEXT_RUN replaces before its follower has written them."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Install `--requirements` once for all containers of a machine, on top of the image's packages."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -1,7 +1,5 @@
 """The host folder in which Compose's follower leaves the results, and the commands that its summary suggests."""
 
-from __future__ import annotations
-
 import os
 import stat
 from dataclasses import dataclass

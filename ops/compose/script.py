@@ -1,7 +1,5 @@
 """Start the command after `--` in FLAGS, which runs in place of the built-in worker."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Find the edits of a script's project under Compose. The scripts of a machine share one journal for each run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path

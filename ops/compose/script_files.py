@@ -4,8 +4,6 @@ They are copied, and not written there, because the working directory also holds
 give its files permissions with which the host's user could neither read nor delete them.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading
@@ -23,6 +21,7 @@ from isles.proto.errors import UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write, sync_path
 from isles.proto.runtime.file_locks import open_folder, try_lock, wait_for_lock
+lazy from isles.workers.learner.privacy.ledger import LedgerContent
 
 COPY_SECONDS: Final = 10.0
 """Shortest time between two rounds of copying while a script runs."""
@@ -214,8 +213,6 @@ def _age(path: Path) -> float:
 
 def _is_ledger(path: Path) -> bool:
     """Return whether a file is a privacy ledger or a note on one. Without it, the next run would count from zero."""
-    from isles.workers.learner.privacy.ledger import LedgerContent
-
     with suppress(OSError, ValueError):
         is_small = path.stat().st_size <= LEDGER_BYTES_MAX
         return path.match("privacy*.json") or (is_small and bool(LedgerContent.model_validate_json(path.read_bytes())))

@@ -1,7 +1,5 @@
 """The part of FLAGS that one Compose service gets. The service `keys` writes it into that service's private volume."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import MutableMapping
 from pathlib import Path

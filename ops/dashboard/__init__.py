@@ -1,7 +1,5 @@
 """The web dashboard, the Prometheus exporter and the metric sinks. Start at `service.py`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 LIBRARIES: Final = ("aiohttp", "plotly", "prometheus_client")

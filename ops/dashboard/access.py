@@ -1,7 +1,5 @@
 """Decide who may read the dashboard: the holders of its token."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import re

@@ -1,7 +1,5 @@
 """Convert a run view to the JSON documents that the page reads."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any

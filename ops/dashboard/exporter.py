@@ -4,8 +4,6 @@ An unknown value has no sample. While no broker answers, only the health, totals
 graphs show a gap instead of an outdated rate.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable

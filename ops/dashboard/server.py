@@ -3,8 +3,6 @@
 Handlers read only the latest view, so no request reaches the broker. Each response is encoded once for all viewers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

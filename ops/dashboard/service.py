@@ -1,7 +1,5 @@
 """Serve the dashboard from a background thread, for `isles dashboard` and `isles up`."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import secrets

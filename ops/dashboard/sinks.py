@@ -4,8 +4,6 @@ A sink first receives the stored history and then each new point. Every sink has
 one delays nothing else.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile
@@ -15,6 +13,9 @@ from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Final, Protocol
+
+lazy import wandb
+lazy from tensorboard.summary import Writer
 
 from isles.ops.monitor.view import History, Point, RunView, Series
 from isles.proto.errors import UsageError
@@ -62,8 +63,6 @@ class TensorBoardSink:
         self._writer: Any = None
 
     def open(self, view: RunView) -> Cursor:
-        from tensorboard.summary import Writer
-
         begun = (path.parent for path in sorted(self._root.glob(f"*-{view.store[:8]}/{CURSOR_FILE}")))  # by any name
         self._folder = next(begun, self._root / _unique(view.name or view.run, view).replace("/", "-"))
         self._writer = Writer(str(self._folder))
@@ -93,8 +92,6 @@ class WandbSink:
     name = "Weights & Biases"
 
     def __init__(self, project: str, read_settings: Callable[[], Mapping[str, object]]) -> None:
-        import wandb
-
         self._read_settings = read_settings
         entity, _, project = project.rpartition("/")
         self._run: Any = None
@@ -114,8 +111,6 @@ class WandbSink:
             ) from error
 
     def open(self, view: RunView) -> Cursor:
-        import wandb
-
         name = wandb.setup().settings.run_name or view.name
         # The variable is only a prefix, or the next run would continue the curves of this one.
         run_id = "-".join(filter(None, (os.environ.get("WANDB_RUN_ID"), _unique(view.run, view))))

@@ -1,7 +1,5 @@
 """Track which pages are open, so that a server that ends with its run can show them how the run has ended."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """`isles doctor --device`: run a learner's rounds on an accelerator and compare every value with the CPU's."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Turn the measurements of `isles doctor` into findings with suggested fixes. Performs no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A training loop whose DataLoader forks while copies are under way. `isles doctor --device` runs it as a worker."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -1,10 +1,8 @@
 """Connect to a broker as a client and measure round-trip time, clock skew and bandwidth."""
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from isles.ops.monitor.client import operator_hello
 from isles.proto.auth.proofs import Prover
@@ -26,11 +24,9 @@ from isles.proto.messages import (
 )
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.link_state import LinkState
-
-if TYPE_CHECKING:
-    from isles.proto.auth.keys import ClientKey
-    from isles.proto.messages import Channel
-    from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
+lazy from isles.proto.auth.keys import ClientKey
+lazy from isles.proto.messages import Channel
+lazy from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
 
 ROUND_TRIPS: Final = 7
 """Number of timed requests. Odd, so that the median is a sample; it tolerates three outliers."""

@@ -3,8 +3,6 @@
 Plain TCP distinguishes the kinds of failure, whereas ZeroMQ would reconnect forever without reporting them.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

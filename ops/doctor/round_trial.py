@@ -1,7 +1,5 @@
 """A learner's rounds without a broker, to compare a device's results with the CPU's."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """Run `isles up` on a device: through a kill, with a forking DataLoader, and with several ranks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

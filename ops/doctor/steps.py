@@ -1,7 +1,5 @@
 """Train a tiny model on a device in each precision and format, and compare it with fp32 on the CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final

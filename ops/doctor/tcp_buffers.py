@@ -1,7 +1,5 @@
 """Read the kernel's TCP buffer limits and congestion control, which bound what one connection keeps in flight."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A tiny language model and its chats, written to a folder, for the training checks of `isles doctor --device`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """`isles doctor --device`: train a tiny model through each path that depends on the device."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -14,6 +12,8 @@ from isles.ops.doctor.findings import Finding
 from isles.ops.doctor.runs import REPORT, check_forked_loader, check_ranks, check_restart
 from isles.workers.learner.settings import Precision
 from isles.workers.trainer.training.compilation import compiler_fault
+lazy from isles.ops.doctor.steps import check_steps
+lazy from isles.ops.doctor.tiny_run import write_tiny_run
 
 
 def examine_training(device: torch.device, announce: Callable[[str], None] = lambda _: None) -> list[Finding]:
@@ -36,9 +36,6 @@ def _checks(folder: Path, device: torch.device) -> Iterator[tuple[str, Callable[
     if not all(map(find_spec, ("transformers", "peft"))):
         yield "fine-tuning", partial(_missing, "fine-tuning", "hf")
         return
-    from isles.ops.doctor.steps import check_steps
-    from isles.ops.doctor.tiny_run import write_tiny_run
-
     settings = write_tiny_run(folder)
     has_bf16 = device.type != "cuda" or torch.cuda.is_bf16_supported(including_emulation=False)
     precisions: list[Precision] = ["bf16", "fp16", "fp32"] if has_bf16 else ["fp16", "fp32"]

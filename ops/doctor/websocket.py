@@ -1,7 +1,5 @@
 """Open a WebSocket for each channel of a ws:// or wss:// address, and report each hop on the way."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Compare the results of several runs."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The earlier launcher takes a lock, and then runs the command unless another star
 its start, and then waits for the lock. So at least one of them notices the other.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import time

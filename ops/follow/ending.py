@@ -1,7 +1,5 @@
 """Find a run's ending from its broker's status alone. Performs no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

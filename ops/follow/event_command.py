@@ -3,8 +3,6 @@
 The command's words are fixed at the start. An event reaches it only as JSON on standard input.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

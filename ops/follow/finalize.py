@@ -1,7 +1,5 @@
 """Collect a run's results before its broker stops: fetch the final status, then export the parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@
 its processes in `view.children`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

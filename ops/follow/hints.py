@@ -1,7 +1,5 @@
 """The commands that a summary suggests, for each way of starting a run."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The results beside a run's last model: its best one, and those with which it finished before it trained on."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 A terminal is redrawn in place, other outputs get periodic lines, and `--json` shows nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence

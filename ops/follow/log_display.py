@@ -1,7 +1,5 @@
 """The progress of a run as log events, for a follower without a terminal."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Final

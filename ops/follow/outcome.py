@@ -1,7 +1,5 @@
 """The end of a run, as `isles up` and `isles follow` report it. Performs no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Print a run's summary, with the commands that its user may want next."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The folder of `isles follow`: a run's model and summary, and what the follower must remember across a restart."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Find when runs first reached a loss that all of them did, and which of them that comparison favours."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """`isles follow`: drive a `Follower` for a run whose processes something else supervises."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

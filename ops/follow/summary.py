@@ -1,7 +1,5 @@
 """Schema and computation of a run's summary. Performs no I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal

@@ -1,7 +1,5 @@
 """Render the end-of-run summary for the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`isles wait`: wait for the results that a follower writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ output over a Unix socket. A new session replaces the one before. The agent exit
 it has neither a worker nor a session.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

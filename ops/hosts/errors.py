@@ -1,7 +1,5 @@
 """Errors of a host, and the remedies for what ssh reports."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Parse `--hosts`: entries of the form `[REGION=][USER@]HOST[:PORT][/GPUS]`, or `@FILE` with such entries."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

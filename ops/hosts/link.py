@@ -1,7 +1,5 @@
 """Keep one host connected: a thread that logs in, sets the host up, runs the tunnel, and starts over on any failure."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Log in to all hosts before a run starts, while prompts can still use the terminal and before any long download."""
 
-from __future__ import annotations
-
 import os
 import termios
 import threading

@@ -1,7 +1,5 @@
 """Append a host's logs to the run folder. The host is not trusted with file names, identities or control codes."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Messages between the launcher and a host. Both run the same version of isles. The launcher validates every reply."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field

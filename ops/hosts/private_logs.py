@@ -1,7 +1,5 @@
 """Keep a private site's logs on its host. The agent sends only what a supervised worker would forward."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """The launcher's side of a host's set-up. `bootstrap` is the host's side."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Sequence

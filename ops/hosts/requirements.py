@@ -4,8 +4,6 @@ Included files are inlined, local packages become copies, and what `pip freeze` 
 An editable folder is installed from the copy in which the script runs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tomllib

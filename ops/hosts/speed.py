@@ -1,7 +1,5 @@
 """Measure the links to hosts over their SSH sessions, which also carry a run's traffic."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

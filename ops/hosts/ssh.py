@@ -1,7 +1,5 @@
 """One connection to a host: the system's ssh client, running `bootstrap` and exchanging JSON lines with it."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import os

@@ -5,8 +5,6 @@ lets the host keep its ports between sessions. Each connection has a window, so 
 neither side can make the other buffer without bound.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

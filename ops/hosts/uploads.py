@@ -3,8 +3,6 @@
 Keeping the layout lets globs, relative paths and overlapping sources mean the same on both machines.
 """
 
-from __future__ import annotations
-
 import glob
 import io
 import itertools

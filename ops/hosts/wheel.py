@@ -1,7 +1,5 @@
 """Build what a host installs: a wheel of the running isles, and if the host cannot fetch it, one of uv."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import importlib.metadata

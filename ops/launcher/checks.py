@@ -1,7 +1,5 @@
 """Check that this machine and the hosts can run what `isles up` was asked for."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import click

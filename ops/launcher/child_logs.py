@@ -1,7 +1,5 @@
 """Pick from the children's logs what `isles up` displays: warnings, errors, start-up steps and choices."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Choose the private data that defines a new run's labels and length, so that no race between the workers does."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from isles.brokers.settings import BrokerSettings

@@ -3,14 +3,13 @@
 With one worker per GPU, it might have nothing to merge.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from dataclasses import replace
 from typing import Final
 
 import click
+lazy import torch
 
 from isles.ops.admin.change import BUDGET_KEYS
 from isles.ops.admin.sampling import continuation
@@ -22,6 +21,8 @@ from isles.proto.config.loader import Config, Override, resolve
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.run_task import task_kind
+lazy from isles.workers.learner.devices.selection import admits_one_process, free_gpu_bytes
+lazy from isles.workers.trainer.training.device_memory import CONTEXT_BYTES
 
 DEMO_VARIABLE: Final = "_ISLES_MAKE_DEMO"
 DEMO_TOKENS: Final = 400_000
@@ -41,11 +42,6 @@ def is_make_demo(config: Config) -> bool:
 
 def demo_device() -> str:
     """Return `auto` if the demo's processes can share the GPUs. Otherwise say why not, and return `cpu`."""
-    import torch
-
-    from isles.workers.learner.devices.selection import admits_one_process, free_gpu_bytes
-    from isles.workers.trainer.training.device_memory import CONTEXT_BYTES
-
     num_gpus = gpus.count_gpus()
     num_processes = len(UpSettings().worker_ids) + 1  # with the evaluator
     for index in range(min(num_gpus, num_processes)):
@@ -77,8 +73,6 @@ def print_demo_sample(folder: RunFolder) -> None:
         return
     if not (task := summary.get("task")) or not kind_of(task).is_demo:
         return
-    import torch
-
     torch.set_num_threads(1)  # on a busy machine, threads wait for each other far longer than these tiny steps take
     click.echo("\nA sample of the model:\n")
     pieces = continuation(

@@ -1,7 +1,5 @@
 """`isles up --detach`: run the launcher in a session of its own, and show its output until the broker listens."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Explain that a run goes on without a worker or its evaluator, and what to do about it. Performs no I/O."""
 
-from __future__ import annotations
-
 from pathlib import PurePath
 from typing import Final
 

@@ -1,12 +1,12 @@
 """Count this machine's GPUs, and fit the workers of `isles up` to them."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
+
+lazy import torch
 
 from isles.ops.settings import WORKERS_MAX, UpSettings
 from isles.outer.screening.influence import required_learners
@@ -24,8 +24,6 @@ def count_gpus() -> int:
     """Count the GPUs that torch can use under CUDA_VISIBLE_DEVICES. This creates no CUDA context."""
     if not (count := _count_listed()):
         return 0
-    import torch
-
     return count if torch.cuda.is_available() else 0
 
 
@@ -33,8 +31,6 @@ def _count_listed() -> int:
     """Count the visible GPUs, even if their driver is too old or not ready yet."""
     if os.environ.get(GPU_VARIABLE) in ("", "-1") or not any(Path(name).exists() for name in GPU_DRIVER_FILES):
         return 0
-    import torch
-
     return torch.cuda.device_count()
 
 

@@ -1,7 +1,5 @@
 """Entry point of the agent on a host. It starts a worker there as `isles up` starts a local one."""
 
-from __future__ import annotations
-
 import atexit
 import re
 import sys

@@ -1,7 +1,5 @@
 """Derive from a run's settings what each host gets: files, packages, and its worker's command and settings."""
 
-from __future__ import annotations
-
 import glob
 import json
 import os
@@ -38,6 +36,7 @@ from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.data.sources import is_split_folder
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.training.run_task import task_kind
+lazy from isles.workers.trainer.data.formats.label_tables import TABLE_NAMES
 
 BROKER_TIMEOUT_SECONDS: Final = 1800.0
 """Default of `worker.broker_timeout_seconds` on a host, where no supervisor would stop a worker without a launcher."""
@@ -208,8 +207,6 @@ class HostPlanner:
         folder = source.rpartition(":")[0]  # FOLDER:CONFIG selects one config of a dataset
         patterns = _local_patterns(source) or (_local_patterns(folder) if os.path.isdir(folder) else [])
         if is_split_folder(Path(source)):
-            from isles.workers.trainer.data.formats.label_tables import TABLE_NAMES
-
             patterns += [glob.escape(str(Path(source).absolute().with_name(name))) for name in TABLE_NAMES]
         return patterns
 

@@ -1,7 +1,5 @@
 """Check the settings of `--hosts`, and derive those that depend on it."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re
@@ -150,7 +148,7 @@ def forwarded_variables(up: UpSettings, environment: Mapping[str, str] = os.envi
 def _stored_token() -> str:
     """Return the token of `hf auth login`, or an empty string."""
     try:
-        from huggingface_hub import get_token
+        from huggingface_hub import get_token  # noqa: PLC0415
     except ImportError:
         return ""
     return get_token() or ""

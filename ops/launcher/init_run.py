@@ -1,12 +1,9 @@
 """Create a run whose initial parameters are existing weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
 
 from isles.ops.admin.change import BUDGET_KEYS
 from isles.ops.admin.export import read_description, write_parameters
@@ -26,9 +23,8 @@ from isles.proto.runtime.advice import advised
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED
 from isles.workers.trainer.training.run_task import make_task, task_name
-
-if TYPE_CHECKING:
-    from isles.proto.run.manifest import Manifest
+lazy from isles.proto.run.manifest import Manifest
+lazy from isles.workers.trainer.training.initial_weights import start_run
 
 
 def init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *, has_port: bool) -> Manifest:
@@ -49,8 +45,6 @@ def init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *,
 
 def init_broker(endpoint: BrokerEndpoint, config: Config, weights: Path | None, timeout: float) -> Manifest:
     """Create a run on a broker that has none."""
-    from isles.workers.trainer.training.initial_weights import start_run
-
     connection = endpoint.connect("init")
     try:
         return start_run(config, weights, connection, address=endpoint.address, timeout_seconds=timeout)

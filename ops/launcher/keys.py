@@ -3,8 +3,6 @@
 Every user of a machine can connect to loopback, but only the owner can read the key files.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path

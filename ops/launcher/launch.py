@@ -1,7 +1,5 @@
 """Launch a run's processes, supervise them and write the summary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -60,9 +58,10 @@ from isles.workers.learner.settings import (
 )
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.saved_models import sort_results
+lazy from isles.ops.chaos.launcher_hook import ChaosSession
+lazy from isles.ops.dashboard.service import Dashboard
 
 if TYPE_CHECKING:
-    from isles.ops.chaos.launcher_hook import ChaosSession
     from isles.ops.chaos.plan import Plan
 
 EXIT_CHECK_FAILED: Final = 1
@@ -161,8 +160,6 @@ class Launch:
     @contextmanager
     def _dashboard(self, signals: Signals) -> Iterator[None]:
         """Serve the dashboard from threads of this process."""
-        from isles.ops.dashboard.service import Dashboard
-
         with closing(Dashboard.for_run(self.folder.path, lambda: signals.has_come)) as dashboard:
             click.echo(f"Dashboard: {dashboard.url}", err=self.is_json)
             yield
@@ -257,8 +254,6 @@ class Launch:
         """Create the session that injects the planned faults, if there is a plan."""
         if self.plan is None:
             return None
-        from isles.ops.chaos.launcher_hook import ChaosSession
-
         return ChaosSession(
             self.plan,
             self.folder,

@@ -1,7 +1,5 @@
 """Choose the address of a local run's broker."""
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Refuse a run that fits none of its workers, before `isles up` downloads the weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import torch

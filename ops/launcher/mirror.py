@@ -1,7 +1,5 @@
 """A script's working directory: a writable view of the input folder, which the containers mount read-only."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import stat

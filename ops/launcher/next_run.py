@@ -1,7 +1,5 @@
 """`isles up --after`: give a new run the keys and the address of an earlier one, so that invited machines follow."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

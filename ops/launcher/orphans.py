@@ -1,7 +1,5 @@
 """Wait for the processes of a killed launcher, which take some seconds to save their work and exit."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Download the model and tokenise the data before `isles up` starts any process, and so before any timeout runs."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Mapping
@@ -41,6 +39,7 @@ from isles.workers.trainer.training.run_task import (
     task_kind,
     task_name,
 )
+lazy from isles.ops.launcher.memory_check import check_memory
 
 WORKER_SOURCES: Final = ("data", "eval_data")
 """Settings with which `--set worker.NAME.KEY=PATH` gives one worker files of its own."""
@@ -79,8 +78,6 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
 
     def before_weights(task: BaseTask) -> None:
         if kind.needs_model:
-            from isles.ops.launcher.memory_check import check_memory
-
             check_memory(task, config, worker_settings)
 
     defining = defining_data(config, worker_settings) if record is None else None

@@ -1,7 +1,5 @@
 """Tell from the user's code whether a worker's data may be private, before the worker has said so itself."""
 
-from __future__ import annotations
-
 import ast
 import re
 import warnings

@@ -4,8 +4,6 @@ They get the variables of torchrun. torchrun itself would turn every exit code i
 it is killed. Like torchrun, the supervisor hosts their store, because rank 0 would open it on all addresses.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import socket
@@ -14,7 +12,9 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from isles.ops.exit_codes import RESTARTS
 from isles.ops.processes.child import describe_exit
@@ -24,9 +24,6 @@ from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError, UnreachableError
 from isles.proto.observability.logs import make_logger
 from isles.workers.learner.settings import RANK_VARIABLE
-
-if TYPE_CHECKING:
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 CAUSE_SECONDS: Final = 5.0
 """Time for the other ranks to exit after an unspecific error. The rank that caused it may be slower to exit."""
@@ -128,8 +125,6 @@ class RankProcesses:
 
 def _open_store() -> TCPStore:
     """Serve the store in which the ranks find each other, on a free loopback port. It authenticates nobody."""
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]
-
     listener = socket.create_server((LOOPBACK, 0))
     port = listener.getsockname()[1]
     return TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())

@@ -1,7 +1,5 @@
 """Set up the relays of a local run: one per region, each with its own store, key and settings file."""
 
-from __future__ import annotations
-
 from isles.brokers.settings import BrokerSettings
 from isles.ops.run_dir import RunFolder, State, atomic_write, choose_address, ports_of
 from isles.ops.settings import LogSettings, UpSettings

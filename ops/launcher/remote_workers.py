@@ -1,7 +1,5 @@
 """The supervisor's side of `--hosts`: turns the links' reports into events, and follows the list of hosts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Work out what `isles up` will run, from its command line, the run folder and the data. Changes no stored run."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

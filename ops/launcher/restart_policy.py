@@ -15,8 +15,6 @@ outer, the relays and the broker stop. Children are kept alive until their own s
 its broker.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Merge requested settings with those stored in a run folder, and fill in its addresses and paths."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Keep the user's code from changing files in a trial. This guards against mistakes, and not against attacks."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`isles up -- COMMAND`: check the settings for a user's training script, and pass them on as variables."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Mapping, Sequence

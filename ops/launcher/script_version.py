@@ -3,8 +3,6 @@
 A script records what it imports and reads in a journal. Its launcher adds the command, and the files that this names.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Choose the validation data of each site that `isles up` starts with data of its own."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Start or resume the run of `isles up` in three steps: resolve, check and launch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import replace
@@ -29,6 +27,8 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, IslesError, UsageError
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import SystemClock
+lazy from isles.ops.follow.report import print_saved_summary
+lazy from isles.ops.launcher.launch import Launch
 
 
 class StartInterruptedError(IslesError):
@@ -107,8 +107,6 @@ def _launch(
     events: EventCommand,
 ) -> int:
     """Store the changes to the run, and run its processes."""
-    from isles.ops.launcher.launch import Launch
-
     state = replace(run.state, num_starts=run.state.num_starts + 1)
     config = bind_to_folder(folder, state, run.config, has_port="broker.port" in request.config.stated)
     if run.record is not None and run.changes:
@@ -138,8 +136,6 @@ def _launch(
 
 def _report_finished(run: ResolvedRun, summary: Mapping[str, Any], folder: RunFolder, *, is_json: bool) -> int:
     """Print the summary of a finished run. Raises ConfigError if the command asks for more than that."""
-    from isles.ops.follow.report import print_saved_summary
-
     ineffective = [format_changes(run.changes)] if run.changes else []
     if run.faults is not None:
         ineffective.append("the faults of --chaos")

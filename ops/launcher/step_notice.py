@@ -3,12 +3,9 @@
 Only a worker knows its size: a host has as many ranks as GPUs, and a task may count tokens in its own way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from statistics import fmean, median
-from types import MappingProxyType
 
 from isles.ops.format import amount, counted
 from isles.proto.messages import Status
@@ -35,7 +32,7 @@ class StepNotice:
         workers: Collection[str],
         tokens_per_step: Mapping[str, int],
         status: Status | None,
-        batching: Mapping[str, Batching] = MappingProxyType({}),
+        batching: Mapping[str, Batching] = frozendict(),
     ) -> list[str]:
         """Return the lines to print now.
 

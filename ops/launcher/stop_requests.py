@@ -4,8 +4,6 @@
 recorded process ID, that works from another container or node, and cannot hit an unrelated process.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import threading

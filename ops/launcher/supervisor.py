@@ -1,7 +1,5 @@
 """Driver for `RestartPolicy`: starts and stops processes, and tells the run's `Follower` what they do."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

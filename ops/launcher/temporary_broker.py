@@ -1,7 +1,5 @@
 """Get a broker for a run folder, starting one on its store if the run is stopped."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +15,7 @@ from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.run_dir import RunFolder, choose_address
 from isles.proto.errors import StoreError, UnreachableError, UsageError
 from isles.proto.observability.logs import SilentLogger
+lazy from isles.brokers.service import serve
 
 POLL_SECONDS: Final = 0.5
 """Interval between liveness checks while waiting for a broker."""
@@ -66,8 +65,6 @@ def temporary_broker(folder: RunFolder, timeout: float) -> Iterator[BrokerEndpoi
 @contextmanager
 def broker_in_thread(settings: BrokerSettings, timeout: float) -> Iterator[BrokerEndpoint]:
     """Run a broker on free loopback ports. Raises as `serve` does."""
-    from isles.brokers.service import serve
-
     address, should_stop = choose_address(""), Event()
     settings = settings.model_copy(update={"port": address.control_port})
     endpoint = BrokerEndpoint(str(address), None)

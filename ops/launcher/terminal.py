@@ -1,7 +1,5 @@
 """Let the launcher finish its shutdown after its terminal has closed."""
 
-from __future__ import annotations
-
 import errno
 import io
 import sys

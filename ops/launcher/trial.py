@@ -5,8 +5,6 @@ report and exits: see `isles.workers.learner.session.trial`. The local workers a
 more alone.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

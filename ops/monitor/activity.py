@@ -1,7 +1,5 @@
 """Tell a process that is loading or saving a large model from one that hangs. Only CPU time counts without /proc."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field

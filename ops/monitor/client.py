@@ -3,23 +3,23 @@
 Commands take either a run folder, which contains the operator key, or `--broker` and `--key`.
 """
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
-
-if TYPE_CHECKING:
-    from isles.proto.client.connection import Connection
-    from isles.proto.messages import Hello
-    from isles.proto.transport.interface import ClientTransport
+lazy from isles.ops.run_dir import RunFolder
+lazy from isles.proto.auth.key_files import client_file
+lazy from isles.proto.client.connection import Connection
+lazy from isles.proto.messages import Hello
+lazy from isles.proto.runtime.clock import SystemClock
+lazy from isles.proto.transport.dial import dial
+lazy from isles.proto.transport.interface import ClientTransport
 
 OPERATOR_NAME: Final = "operator"
 """Name of the key in a run folder that commands use."""
@@ -28,8 +28,6 @@ KEY_VARIABLE: Final = variable_name("operator.key")
 
 def operator_hello(name: str = "operator") -> Hello:
     """Build an operator HELLO with a random ID and incarnation, so that it displaces no other session."""
-    from isles.proto.messages import Hello
-
     token = secrets.token_hex(8)
     return Hello(role="operator", id=f"{name}-{token[:8]}", incarnation=token)
 
@@ -43,15 +41,10 @@ class BrokerEndpoint:
 
     def dial(self) -> ClientTransport:
         """Open a ZeroMQ transport. Raises ConfigError for an invalid address or key file."""
-        from isles.proto.transport.dial import dial
-
         return dial(self.address, self.key)
 
     def connect(self, name: str = OPERATOR_NAME) -> Connection:
         """Create an operator connection without sending any message. Raises like `dial`."""
-        from isles.proto.client.connection import Connection
-        from isles.proto.runtime.clock import SystemClock
-
         return Connection(operator_hello(name), self.dial(), SystemClock())
 
     @property
@@ -75,9 +68,6 @@ def key_option(text: str = "Operator key file, created by `isles keys new`.") ->
 
 def key_in(run_dir: Path) -> Path | None:
     """Return the operator key file of a run folder, or None if the run has no keys."""
-    from isles.ops.run_dir import RunFolder
-    from isles.proto.auth.key_files import client_file
-
     path = client_file(RunFolder(run_dir).keys, OPERATOR_NAME)
     return path if path.exists() else None
 
@@ -93,8 +83,6 @@ def find_endpoint(broker: str | None, key: Path | None, run_dir: Path | None) ->
 
 def running_broker(run_dir: Path) -> str:
     """Return the broker address of a run folder. Raises UsageError if the run is not running."""
-    from isles.ops.run_dir import RunFolder
-
     folder = RunFolder(run_dir)
     if not folder.is_locked():
         if not run_dir.is_dir():

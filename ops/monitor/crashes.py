@@ -1,7 +1,5 @@
 """Show the processes that have crashed or were given up, whether a launcher or a supervisor says so."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

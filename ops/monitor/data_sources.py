@@ -1,7 +1,5 @@
 """Work out each data source's share of the tokens from the learners' metrics. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 

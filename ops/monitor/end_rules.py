@@ -1,7 +1,5 @@
 """Decide whether and how a run has ended, for `isles up`, `isles follow` and the views alike. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple

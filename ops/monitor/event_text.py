@@ -1,7 +1,5 @@
 """Describe timeline entries in plain sentences."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from typing import Final

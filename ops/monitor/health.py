@@ -1,7 +1,5 @@
 """Decide whether a run is healthy, and say what to do if it is not. Performs no I/O."""
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,20 +1,16 @@
 """Page through a run's versions, and convert them to the JSON values of `isles history`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from textwrap import indent
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from isles.proto.rules.automatic import FIXED_BY
 from isles.proto.run.features import AUTO_INTERVAL
-
-if TYPE_CHECKING:
-    from isles.ops.monitor.history_reader import HistoryReader
-    from isles.proto.messages import MergeRecord, VersionInfo
-    from isles.proto.run.record import RunRecord
+lazy from isles.ops.monitor.history_reader import HistoryReader
+lazy from isles.proto.messages import MergeRecord, VersionInfo
+lazy from isles.proto.run.record import RunRecord
 
 PAGE_VERSIONS: Final = 64
 

@@ -4,8 +4,6 @@ A stopped run is read from its store, without locking or modifying it, so a brok
 read through its broker, or from its index if a consistent snapshot is needed. A shared store is always read directly.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress

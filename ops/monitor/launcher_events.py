@@ -1,7 +1,5 @@
 """Read from the log of `isles up` the events that no broker sees: the crashes of its processes, and a failed run."""
 
-from __future__ import annotations
-
 from collections import deque
 from pathlib import Path
 from typing import Final

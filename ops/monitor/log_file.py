@@ -1,7 +1,5 @@
 """Read the lines of a growing file incrementally."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

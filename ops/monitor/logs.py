@@ -1,7 +1,5 @@
 """Read the events in the JSON logs of isles processes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Every n-th loss is kept. At the limit, every other point is dropped and n double
 of any length evenly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Self

@@ -3,8 +3,6 @@
 `isles up` states this in its folder. Elsewhere it follows from the supervisors' reports, as for `isles follow`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

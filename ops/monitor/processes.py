@@ -1,7 +1,5 @@
 """Read the state of supervised processes from a run's status. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final

@@ -1,16 +1,12 @@
 """Find a run's rejected contributions and the reasons in the broker's log or the store."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from isles.ops.monitor.log_file import LogFile
 from isles.ops.monitor.logs import parse
 from isles.proto.messages import ROLLBACK_REASON, UNUSED_REASON
-
-if TYPE_CHECKING:
-    from isles.ops.monitor.history_reader import HistoryReader
+lazy from isles.ops.monitor.history_reader import HistoryReader
 
 EVENT: Final = "contribution.rejected"
 FIELDS: Final = ("learner", "fragment", "number", "reason")

@@ -1,7 +1,5 @@
 """How many rounds a run has had, how long they take, whose work they merged, and what waiting costs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Turn a run's samples and evaluations into curves and rates. Performs no I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Describe the sites of a run with private data, and follow their validations over time. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

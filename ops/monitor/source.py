@@ -1,7 +1,5 @@
 """Follow a run for any number of viewers, with one thread and at most one request in flight."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import closing, suppress

@@ -1,13 +1,10 @@
 """Convert a run's view to the JSON values of `isles status`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from isles.ops.monitor.view import RunView
-    from isles.proto.messages import Status
+lazy from isles.ops.monitor.view import RunView
+lazy from isles.proto.messages import Status
 
 EVENTS_IN_JSON: Final = 100
 

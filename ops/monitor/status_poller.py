@@ -6,8 +6,6 @@ At most one request is in flight, so polling adds no backlog to a slow broker. P
 client: `wait` raises the error, and callers of `poll` find it in `refusal`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from isles.ops.crash import Crash

@@ -1,7 +1,5 @@
 """Build the view of a run that has no broker from its store, without changing any file."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from pathlib import Path

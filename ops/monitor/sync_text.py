@@ -1,7 +1,5 @@
 """Describe the rounds, the workers' shares and the sync values in effect, for the terminal and the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from statistics import fmean
 from typing import Final, NamedTuple

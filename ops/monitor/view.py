@@ -4,8 +4,6 @@ Every number is finite, and None means unknown. Times are Unix seconds on the br
 and event texts come from clients, so show them as plain text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Accumulate a broker's incremental replies, and build views from them. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """The mean size of a run's payloads, in bits per parameter."""
 
-from __future__ import annotations
-
 from isles.proto.messages import Status
 
 

@@ -1,7 +1,5 @@
 """Say what a starting process is doing, from the last event in its log. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

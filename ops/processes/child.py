@@ -5,8 +5,6 @@ A child is given up after running out of memory, a fault of its script, repeated
 the evaluator also after repeating an error without progress.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, Literal
 

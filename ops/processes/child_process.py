@@ -1,7 +1,5 @@
 """Child processes whose command lines name their role, and that never outlive their parent."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

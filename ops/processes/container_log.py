@@ -4,8 +4,6 @@ Native code writes to the descriptors directly, and is left alone: a pipe in bet
 crash. Commands that a person runs with `docker exec` do not write to the container's log, and print text as usual.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import json

@@ -1,7 +1,5 @@
 """Remember a process's last crash until it has shown that it works again. Performs no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Pick the error that has ended a process from the events of its ranks and helper programs."""
 
-from __future__ import annotations
-
 import signal
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """End a supervised process that does not exit by itself, by the rules of `ExitWait`."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Final
 

@@ -3,8 +3,6 @@
 The script may still save or evaluate its model, which can take hours. So it is awaited while it does something.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

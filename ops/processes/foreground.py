@@ -4,8 +4,6 @@ What a service prints is also its log, which programs read as JSON. So the text 
 connection per message. No running service waits for it: without a listener, a message is only in the log.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

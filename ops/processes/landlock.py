@@ -1,7 +1,5 @@
 """Limit where a thread, and every process that it starts, may write. Linux's Landlock lets any user do that."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

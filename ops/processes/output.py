@@ -1,7 +1,5 @@
 """Pass a supervised process's output on as JSON lines, and pick out its learner ID and its error."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys

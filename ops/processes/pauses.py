@@ -1,7 +1,5 @@
 """Leave the time for which this process was suspended out of its timeouts. Performs no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

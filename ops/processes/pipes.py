@@ -1,7 +1,5 @@
 """Read the pipes of a child without blocking."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

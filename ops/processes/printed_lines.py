@@ -1,7 +1,5 @@
 """Split a process's output into lines, with few states of its progress bars. Performs no I/O."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Count how often a process fails with the same error without making progress. Performs no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ It restarts the process by the launcher's rules, gives it up by them, and tells 
 name the process or fail the run. In a container it holds: it outlives the process, and starts it whenever it is needed.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import secrets

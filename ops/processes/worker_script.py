@@ -1,7 +1,5 @@
 """A training script as a child, whose progress bars do not fill its output file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

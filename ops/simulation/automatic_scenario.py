@@ -1,7 +1,5 @@
 """Automatic synchronisation for one seed: the run's settings and the costs that its learners report."""
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

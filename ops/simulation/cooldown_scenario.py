@@ -1,7 +1,5 @@
 """Seeds whose operator lowers a budget in tokens, ends the run with a cooldown, and restores the budget."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Message delivery between a simulated broker or relay and its clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol

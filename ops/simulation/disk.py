@@ -3,8 +3,6 @@
 A power failure loses a random part of the unsynced file data and directory changes. Bit rot also affects synced files.
 """
 
-from __future__ import annotations
-
 import io
 import random
 from dataclasses import dataclass, field

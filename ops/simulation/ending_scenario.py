@@ -1,7 +1,5 @@
 """Seeds whose run finishes several times during the faults, and whose operator raises its budget each time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Discrete-event queue with a virtual clock and an event trace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 from typing import Any

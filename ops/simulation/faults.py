@@ -1,7 +1,5 @@
 """Fault types, and the random selection of faults for one seed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final, Literal

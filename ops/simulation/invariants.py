@@ -15,8 +15,6 @@ The whole store is checked at each broker start, and the whole reference model a
 `CreditChecker` verifies flow control: a sender never exceeds the credit granted by the receiver.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

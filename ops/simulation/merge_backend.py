@@ -3,8 +3,6 @@
 A merge is a plain sum, and the outer step has learning rate 1 and no momentum, so every unit is conserved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NoReturn
 

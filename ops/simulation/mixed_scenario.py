@@ -1,7 +1,5 @@
 """Seeds with slow learners, and with half-connected ones, whose heartbeats arrive without their payloads."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Final

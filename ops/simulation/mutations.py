@@ -6,8 +6,6 @@ Each mutation patches a few production functions. The `without` context manager 
 # Replacements keep the original signatures but ignore most arguments. Some rules live in private functions.
 # ruff: noqa: ARG001, ARG005, SLF001
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Simulated network with latency, loss, duplication, reordering and partitions."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field

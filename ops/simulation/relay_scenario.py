@@ -1,7 +1,5 @@
 """Relay placement, settings and fault types for one seed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final, Literal

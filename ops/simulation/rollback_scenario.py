@@ -1,7 +1,5 @@
 """Seeds whose operator stops the broker and rolls the run back, while all other processes go on."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Randomised settings and fault types for one seed of the simulator."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from typing import Final

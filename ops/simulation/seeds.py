@@ -1,7 +1,5 @@
 """Run simulator seeds, optionally in parallel processes."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import signal

@@ -12,8 +12,6 @@ Invariants are checked throughout the three phases, each of which has a time lim
                  unmerged, and all work must be accounted for
 """
 
-from __future__ import annotations
-
 import random
 import traceback
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The second learner is a fourth site, which leaves for good when that learner drains.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

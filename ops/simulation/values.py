@@ -5,8 +5,6 @@ codecs and counts how often each learner's data items are included, which identi
 counters are packed as the digits of one integer, so a single operation adds or compares all of them.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final, Self
 

@@ -1,7 +1,5 @@
 """Seeds whose learners may take only a few steps ahead of their rounds, and whose rounds stop twice for a long time."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import defaultdict

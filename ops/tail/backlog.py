@@ -1,7 +1,5 @@
 """Sort a backlog by time. `docker compose logs` and kubectl deliver it container by container."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Say how a run has ended, from its log records."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

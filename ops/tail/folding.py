@@ -1,7 +1,5 @@
 """Fold routine events and repeated warnings into periodic summaries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Read lines from a pipe or from the log files of a run."""
 
-from __future__ import annotations
-
 import heapq
 import os
 import select

@@ -1,7 +1,5 @@
 """Print records as one readable line each."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Parse log lines into records, and select records by region, learner, event and level."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Mapping

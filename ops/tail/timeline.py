@@ -1,7 +1,5 @@
 """Read a broker's event timeline as log records."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Format a run's findings, one per line."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Display state of injected faults, supplied by the chaos runner."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

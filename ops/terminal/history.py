@@ -1,20 +1,18 @@
 """Draw the version history in the terminal."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, date, datetime
 from itertools import groupby, pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from rich import box
+lazy from rich.console import RenderableType
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from isles.ops.format import amount, printable, seconds_text
 from isles.ops.monitor.sync_text import LIMITS
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-    from rich.table import Table
-
 
 REJECTIONS_SHOWN: Final = 10
 NAMES_SHOWN: Final = 64
@@ -23,8 +21,6 @@ NAMES_SHOWN: Final = 64
 
 def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
     """Render the history for a terminal of at least 80 columns."""
-    from rich.text import Text
-
     parts: list[RenderableType] = [Text.assemble((f"run {found['run']}", "bold"), f" at {place}")]
     times = [_local(one["committed_unix"]) for fragment in found["fragments"] for one in fragment["versions"]]
     known = [time for time in times if time is not None]
@@ -99,9 +95,6 @@ def _sync_text(one: Mapping[str, Any]) -> str:
 def _table(
     versions: Iterable[dict[str, Any]], all_learners: set[str], has_changed: bool, has_days: bool, unit: str
 ) -> Table:
-    from rich import box
-    from rich.table import Table
-
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=0, expand=True)
     table.add_column("version", justify="right", no_wrap=True)
     table.add_column("time", no_wrap=True)

@@ -1,17 +1,15 @@
 """Write PNG and SVG plots with matplotlib, which the `plot` extra installs."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy import matplotlib as mpl
+lazy from matplotlib.axes import Axes
+lazy from matplotlib.figure import Figure
 
 from isles.proto.errors import UsageError
 from isles.proto.runtime.extras import install_text
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
 SUFFIXES: Final = (".png", ".svg")
 DOTS_PER_INCH: Final = 160
@@ -54,9 +52,6 @@ def check_plot(path: Path) -> None:
 
 def new_figure(num_axes: int, *, width: float = 8.0, height: float = 4.8) -> tuple[Figure, list[Axes]]:
     """Create a figure with axes side by side. Sizes are in inches."""
-    import matplotlib as mpl
-    from matplotlib.figure import Figure
-
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(width, height), layout="constrained")
         axes = figure.subplots(1, num_axes, squeeze=False)
@@ -65,8 +60,6 @@ def new_figure(num_axes: int, *, width: float = 8.0, height: float = 4.8) -> tup
 
 def save(figure: Figure, path: Path) -> None:
     """Write the figure. Raises UsageError on failure."""
-    import matplotlib as mpl
-
     metadata = {"Date": None} if path.suffix.lower() == ".svg" else {}
     try:
         with mpl.rc_context(STYLE):

@@ -1,7 +1,5 @@
 """Draw the table of sites, for `isles status` and the summary of `isles up`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Draw a run view in the terminal: in full for `isles status`, and as one screen for `--watch`."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ A commit stores a version's inputs. A checkpoint saves a new outer from recomput
 older payloads. Rounds continue during a checkpoint, and a failed checkpoint loses no data.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The only shared object they access is the state cache, which is thread-safe.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from isles.outer.drivers.context import Slot, StateStore

@@ -1,7 +1,5 @@
 """FIFO admission control for memory-intensive tasks. No I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

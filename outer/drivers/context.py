@@ -1,7 +1,5 @@
 """The I/O interface, caches and concurrency limits that the outer service provides to its fragment drivers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol

@@ -5,8 +5,6 @@ thread, and its data (screened payloads and the head state) only caches the stor
 proceed while a missing head state is being recovered.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass

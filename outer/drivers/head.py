@@ -1,7 +1,5 @@
 """Holds the state of one fragment's head and recovers it when it is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

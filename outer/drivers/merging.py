@@ -1,7 +1,5 @@
 """Execution of one merge plan: accumulate the payloads, apply the outer step and upload the update."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

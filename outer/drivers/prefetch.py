@@ -1,7 +1,5 @@
 """Streams payloads into a merge in order, with bounded prefetching to limit memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Fit an outer's caches and concurrency to its machine, and check its scratch disk, before it takes any lease."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 Memory use is one state, one accumulator and a few payloads, regardless of the history's length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

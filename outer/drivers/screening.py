@@ -1,7 +1,5 @@
 """Fetches and screens one fragment's pending payloads ahead of their merge."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 

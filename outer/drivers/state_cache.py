@@ -4,8 +4,6 @@ A state takes 12 bytes per parameter, so a large model can exceed the outer's me
 the OS frees it however the process exits. Reads are verified with a checksum.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import threading

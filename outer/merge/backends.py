@@ -1,7 +1,5 @@
 """Choose the numeric backend of a fragment."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from isles.outer.merge.interface import MergeBackend
@@ -10,6 +8,7 @@ from isles.outer.merge.vector_pool import VectorPool
 from isles.proto.codec.dispatch import uses_kernels
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
+lazy from isles.outer.merge.compiled_backend import CompiledBackend
 
 
 def open_backend(
@@ -26,7 +25,5 @@ def open_backend(
     screening compute what the direction check needs. The compiled backend takes its vectors from `pool`.
     """
     if uses_kernels(slices[-1].stop) and not slices[0].is_buffers:
-        from isles.outer.merge.compiled_backend import CompiledBackend
-
         return CompiledBackend(slices, sync, past, has_sketches=has_sketches, pool=pool or VectorPool())
     return NumpyBackend(slices, sync, past, has_sketches=has_sketches)

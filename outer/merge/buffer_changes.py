@@ -11,8 +11,6 @@ All tensors prefer the same input, so those that belong together, as the two vec
 With bounded influence, TAKE and LARGEST consider only inputs that are about as near to the head as the majority is.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@
 It lies within those values for any weights, clip factors and staleness, also after rounding to float32.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@ Screening decompresses a payload and measures its tensors. The merge reuses both
 about half a byte per value and contribution. Screening with `outer.max_negative_cosine` uses numpy.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import suppress

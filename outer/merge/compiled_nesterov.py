@@ -1,7 +1,5 @@
 """The outer step of a fragment of parameters on all cores, with the bits and errors of `nesterov`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final

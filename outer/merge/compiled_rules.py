@@ -3,8 +3,6 @@
 A delta is never expanded to float32, except for a tensor whose magnitude needs the float64 paths of `rules`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -15,12 +15,9 @@ of its decay. In any other row, as of a rare token, the zeros hide decay that ar
 Stored versions depend on this arithmetic: never change it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -36,7 +33,7 @@ from isles.proto.run.manifest import TensorSlice
 Range = tuple[int, int]
 Shares = Mapping[Range, float]
 """A tensor -> a multiple of its parameters."""
-NO_DECAY: Final[Shares] = MappingProxyType({})
+NO_DECAY: Final[Shares] = frozendict()
 SLIGHT_MAX: Final = 0.04
 """Decay is slight below this fraction of the deltas' weighted norms. Low-rank regression has 0.02, and needs zeros."""
 SAMPLE_VALUES: Final = 64

@@ -4,8 +4,6 @@ Drivers, merges and recoveries treat states and deltas as opaque. `isles.outer.m
 simulator uses integers, so that it can account for every unit of work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol

@@ -4,8 +4,6 @@ Each performs the operations of its numpy reference in the same order, in one ca
 check bounds: the callers pass arrays of equal shapes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

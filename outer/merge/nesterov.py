@@ -4,8 +4,6 @@ Live merges, recovery and replay all compute versions with the merge rules and `
 identical values: on any processor with `fixed-order-sums`, otherwise on the same kind and the same build of NumPy.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """NumPy implementation of `isles.outer.merge.interface`. Each fragment is a flat [n] float32 vector."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Mapping, Sequence

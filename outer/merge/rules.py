@@ -27,8 +27,6 @@ Sums use one float32 vector for any number of deltas. The same order gives bit-i
 deltas are batched.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate

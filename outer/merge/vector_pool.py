@@ -8,8 +8,6 @@ shrink an embedding's vectors, and each of its rounds would wait for fresh pages
 A vector that nobody gives back is freed like any other array.
 """
 
-from __future__ import annotations
-
 import mmap
 import sys
 import threading

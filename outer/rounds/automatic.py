@@ -4,8 +4,6 @@ All inputs come from one listing and the outer's load. The results go into the m
 these rules, and a later release may change them. `docs/reference/sync-rules.md` lists them.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Events (inputs) and instructions (outputs) of `isles.outer.rounds.state_machine`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 

@@ -4,8 +4,6 @@ The grace window follows the measured uploads, so the first one is too short for
 broker would be merged alone, and make more versions than the others can download.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import Final

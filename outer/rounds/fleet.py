@@ -1,7 +1,5 @@
 """What the workers of a round amount to, and how their inner rate compares with one machine's. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple, Self
 

@@ -4,8 +4,6 @@ The gain is rate / (1 - momentum), the total effect of one delta. The remembered
 learners. A round may apply less, as `outer_step` decides, and that does not change it.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ The window is the time that a synchronisation can overlap with training, minus t
 and sync times are moving averages stored in each merge record, so they survive an outer restart.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The time that one outer needs for a version of each fragment that it leases. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Construction and validation of merge records, which hold the inputs and settings of a version. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress, pairwise
 from typing import Final

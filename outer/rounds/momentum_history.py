@@ -8,17 +8,14 @@ With D the outer gradient of a whole round, and buf[-k] the momentum k whole rou
 `gain` follows both. A new outer has no history, and measures `near` after three rounds.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+lazy import numpy as np
+lazy import numpy.typing as npt
 
 from isles.proto.messages import MergeRecord, VersionInfo
-
-if TYPE_CHECKING:
-    import numpy as np
-    import numpy.typing as npt
 
 NEAR_ROUNDS: Final = 2
 """The round just before shares the inner optimizers' momentum and the codecs' residuals with D."""
@@ -64,8 +61,6 @@ class MomentumHistory:
         self._carried *= recipe.momentum**recipe.fraction
         if self._sketches and self._fraction < WHOLE_FRACTION:
             return
-        import numpy as np  # the fault simulator has no sketches, and loads no tensor library
-
         momentum = np.frombuffer(sketch, "<f4").astype(np.float64)
         if len(self._sketches) >= NEAR_ROUNDS:
             gradient = momentum - self._carried * self._sketches[-1]

@@ -3,8 +3,6 @@
 `OuterStepRule` in `automatic` measures the facts. `docs/reference/sync-rules.md` has the cases of `outer_step`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

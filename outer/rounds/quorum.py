@@ -1,7 +1,5 @@
 """Quorum rules: whether enough learners, or all of them, have contributed to a round. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from isles.proto.messages import LearnerInfo

@@ -3,8 +3,6 @@
 The round state machine and the benchmarks' virtual clock both call `RoundRecorder.record`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ the last recovered version. Missing data also ends in `GiveUp`, because the hist
 listed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ Progress comes from the fragment's own head, so any outer takes the same step af
 the merge record, so recomputing a version does not depend on the budget, which may have been raised since.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

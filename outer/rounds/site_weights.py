@@ -8,8 +8,6 @@ A faster learner's delta is also longer. The scale gives each delta the length t
 much as FedNova does (arXiv 2007.07481). It uses rates, not step counts, since a slow learner may skip rounds.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

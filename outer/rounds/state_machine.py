@@ -12,8 +12,6 @@ All state can be discarded at any time, because the store validates the head and
 are fetched and screened as soon as they are listed, so that a merge need not wait for the network.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum

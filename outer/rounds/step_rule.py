@@ -1,7 +1,5 @@
 """The rule of the automatic outer step: measure a round's facts, and record the step that follows. No I/O."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Collection, Mapping

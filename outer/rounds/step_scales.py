@@ -7,8 +7,6 @@ have the old factor: if six learners become two, they would count three times.
 That matters only at a rate that is low on purpose. At a higher one the learners correct a long step, and gain from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Detection of deltas that oppose the rest of their round, using `isles.outer.screening.sketch`. No I/O."""
 
-from __future__ import annotations
-
 import math
 import sys
 from array import array

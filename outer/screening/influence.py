@@ -13,8 +13,6 @@ merged ones and gets one learner's share of a step. Each such round in a row get
 Its tokens count up to those of an average round.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Rejection reasons go to the learner and the log. They name the learner, the fragment and any offending tensor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -29,8 +29,6 @@ This module is stateless. History is read from the head's merge record and decis
 outer reaches the same decisions after a failover.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

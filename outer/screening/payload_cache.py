@@ -1,7 +1,5 @@
 """Size-limited cache of screened payloads. Payloads that do not fit are fetched again for the merge."""
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 from isles.proto.run.ids import ContributionId

@@ -8,8 +8,6 @@ Farach-Colton, Finding frequent items in data streams, 2002). Uncorrelated vecto
 weight matrix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Turn an invite file into connection settings. An invite never names a task, a path or other code to run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

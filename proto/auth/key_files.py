@@ -3,8 +3,6 @@
 Writes are atomic. A file that is missing, corrupt, too large or accessible to other users raises ConfigError.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat
@@ -12,6 +10,8 @@ import tomllib
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+lazy import zmq
 
 from isles.proto.auth.keys import AllowList, BrokerKey, ClientKey, Invite, KeyPair, Part, validated
 from isles.proto.auth.secret_files import SECRET_MODE as SECRET_MODE  # noqa: PLC0414
@@ -283,8 +283,6 @@ def _write(path: Path, lines: list[str], mode: int) -> None:
 
 def generate_pair() -> KeyPair:
     """Generate a random key pair. Raises ConfigError if libzmq lacks CURVE support."""
-    import zmq
-
     check_curve()
     public, secret = zmq.curve_keypair()
     return KeyPair(public=public.decode(), secret=secret.decode())
@@ -292,8 +290,6 @@ def generate_pair() -> KeyPair:
 
 def check_curve() -> None:
     """Raise ConfigError if libzmq lacks CURVE support."""
-    import zmq
-
     if not zmq.has("curve"):
         raise ConfigError(
             "Cannot use keys: libzmq was built without CURVE. Install the pyzmq wheel from PyPI: pip install "

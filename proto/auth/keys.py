@@ -8,8 +8,6 @@ Each half of a key pair is 40 characters of z85. The public key identifies its o
     NAME.key        all that client NAME needs: its key pair and the public keys of its broker and relays
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from typing import Annotated, Any, Final, Literal, Self

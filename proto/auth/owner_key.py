@@ -4,8 +4,6 @@ The broker and its clients use the same pair, so each side proves that it can re
 connection: it has no entry in an allow-list, and so names no site.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from contextlib import suppress

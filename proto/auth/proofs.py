@@ -7,10 +7,9 @@ it. Replays are harmless because the data includes single-use IDs and incarnatio
 PyNaCl computes the shared key and is imported only when a proof is needed.
 """
 
-from __future__ import annotations
-
 import hmac
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 import msgpack
 
@@ -18,9 +17,6 @@ from isles.proto.auth.keys import ALLOWED_MAX, ClientKey, KeyPair, key_bytes
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Hello, Message, Offer, Proof
 from isles.proto.runtime.extras import install_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 HELLO_PREFIX: Final = "isles hello 1"
 OFFER_PREFIX: Final = "isles offer 1"
@@ -134,8 +130,8 @@ def _tag(shared: bytes, words: bytes) -> str:
 def _load() -> Callable[[bytes, bytes], bytes | None]:
     """Return a function that derives the 32-byte shared key, or None for an invalid public key."""
     try:
-        from nacl.bindings import crypto_box_beforenm
-        from nacl.exceptions import CryptoError
+        from nacl.bindings import crypto_box_beforenm  # noqa: PLC0415
+        from nacl.exceptions import CryptoError  # noqa: PLC0415
     except ImportError:
         raise ConfigError(
             f"Relays with keys need PyNaCl, which is not installed. Run {install_text('relay')}."

@@ -4,8 +4,6 @@ There, the secret goes to a private folder on another disk, and the file holds o
 would not do, because such disks often have none.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Keep finished downloads on disk, so that a process that is restarted while joining does not repeat them."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """I/O driver that runs the `Client` state machine over any transport."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Final

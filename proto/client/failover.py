@@ -5,8 +5,6 @@ periodically. The route changes only when a probe is answered, so nothing change
 status request, which relays forward, so a relay that has lost its upstream link does not answer.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Warn about the faults of a link that only its owner can fix: closed ports, and packet loss without BBR."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles.proto.messages import Message, VersionReply

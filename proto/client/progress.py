@@ -1,7 +1,5 @@
 """Transfer counters, and a timeout that measures the time since the last progress. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -12,8 +12,6 @@ final reply: the payload need not be resent, but that reply may take a long time
 session, the client sends HELLO again and repeats its pending requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final

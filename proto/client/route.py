@@ -1,11 +1,9 @@
 """Connect to a run directly, through a regional relay, or with failover between the two."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from isles.proto.auth.key_files import KeyWatch, read_client_key
 from isles.proto.auth.keys import ClientKey
@@ -16,9 +14,7 @@ from isles.proto.messages import Hello, Message
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.failover import FailoverTransport
 from isles.proto.transport.interface import ClientTransport
-
-if TYPE_CHECKING:
-    from isles.proto.transport.dial import InviteFollower
+lazy from isles.proto.transport.dial import InviteFollower, check_dial, dial, dial_relay
 
 RELAY_TIMEOUT_SECONDS: Final = 15.0
 """Default duration of relay silence after which the home broker is probed."""
@@ -72,8 +68,6 @@ class _Peers:
     """The home broker and the relay of one connection."""
 
     def __init__(self, route: Route) -> None:
-        from isles.proto.transport.dial import InviteFollower, check_dial
-
         self._key = route.key
         self._addresses = {RouteKind.HOME: route.broker or "", RouteKind.RELAY: route.relay or ""}
         self._followers: dict[RouteKind, InviteFollower] = {}
@@ -88,8 +82,6 @@ class _Peers:
         return self._followers[kind].address if kind in self._followers else self._addresses[kind]
 
     def dial(self, kind: RouteKind) -> ClientTransport:
-        from isles.proto.transport.dial import dial, dial_relay
-
         if kind in self._followers:
             return self._followers[kind].dial()
         return (dial_relay if kind is RouteKind.RELAY else dial)(self._addresses[kind], self._key)

@@ -4,8 +4,6 @@ Control and bulk connect separately, and through a tunnel or proxy they can open
 in between would lose its first messages, and continue only after the protocol's stall timeout.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

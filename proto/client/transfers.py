@@ -1,7 +1,5 @@
 """Client-side state of chunked uploads and downloads with credit-based flow control. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ chunks at the link's pace, and a retransmission releases several at once, after 
 times, because its acknowledgements also bunch up behind traffic in the other direction.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

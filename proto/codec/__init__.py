@@ -4,8 +4,6 @@
 `isles.proto.codec.torch_codec` explicitly for tensors; this package does not import torch.
 """
 
-from __future__ import annotations
-
 from isles.proto.codec.dispatch import add_decoded, decode, encode, encode_state, encode_with_stats
 from isles.proto.codec.frame import Encoded, PayloadHeader, bound_bytes, inspect
 from isles.proto.codec.registry import BLOCK_VALUES, CODEC_NAMES

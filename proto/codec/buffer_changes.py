@@ -9,8 +9,6 @@ A mark holds a `Mode`, and a checksum of the version's values that the learner s
 has not changed is sent as zeros, which compress to almost nothing.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from enum import IntEnum

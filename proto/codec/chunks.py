@@ -1,7 +1,5 @@
 """Helpers for processing a numpy vector in chunks of blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

@@ -10,8 +10,6 @@ numba does not invalidate its cache when a callee in another file changes. So a 
 nothing here may affect a result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, cast

@@ -3,8 +3,6 @@
 Importing this module compiles the kernels. Ask `dispatch.uses_kernels` first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

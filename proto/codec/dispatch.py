@@ -3,8 +3,6 @@
 The kernels encode only the step codecs with packed levels, which are those below S = 1.6.
 """
 
-from __future__ import annotations
-
 import io
 import warnings
 from functools import cache
@@ -18,6 +16,8 @@ from isles.proto.codec.frame import Buffer, Encoded, bound_bytes, inspect_for
 from isles.proto.codec.parallel import run_spans
 from isles.proto.codec.registry import packed_codec
 from isles.proto.runtime.cores import available_cores
+lazy from isles.proto.codec import compiled_codec
+lazy from isles.proto.codec.compiled_codec import accumulate, quantise, read_levels
 
 LARGE_VALUES: Final = 1 << 21
 """Size from which the kernels repay loading numba, about a second and 100 MB, within a few rounds of 16 fragments."""
@@ -31,7 +31,7 @@ def uses_kernels(num_values: int) -> bool:
 @cache
 def _load_kernels() -> bool:
     try:
-        import isles.proto.codec.kernels  # noqa: F401
+        import isles.proto.codec.kernels  # noqa: F401, PLC0415
     except Exception as error:  # noqa: BLE001 # numba is missing or incompatible, or executable memory is forbidden
         warnings.warn(
             f"Cannot load the compiled kernels ({error}). Using numpy, which gives the same results but is several "
@@ -58,8 +58,6 @@ def encode_with_stats(name: str, values: Vector, *, is_fixed_order: bool = True)
     """Encode like `encode`, and also report whether the payload decodes to all zeros."""
     codec, vector = packed_codec(name), numpy_codec.checked_input(values)
     if codec and is_fixed_order and uses_kernels(vector.size):
-        from isles.proto.codec.compiled_codec import quantise
-
         return quantise(codec, vector).compress()
     return numpy_codec.encode_with_stats(name, vector, is_fixed_order=is_fixed_order)
 
@@ -73,8 +71,6 @@ def encode_contribution(name: str, theta: Vector, anchor: Vector, residual: Vect
     if anchor.shape != theta.shape or (residual is not None and residual.shape != theta.shape):
         raise ValueError(f"The anchor and residual must have the {theta.size} values of the parameters")
     if codec and uses_kernels(theta.size):
-        from isles.proto.codec.compiled_codec import quantise
-
         return quantise(codec, theta, anchor, residual).compress(available_cores())
 
     def fill(first: int, last: int) -> None:
@@ -122,8 +118,6 @@ def decode(payload: Buffer, *, num_values: int, out: Vector | None = None, allow
     vector of `num_values` values.
     """
     if uses_kernels(num_values):
-        from isles.proto.codec import compiled_codec
-
         inspect_for(payload, num_values)  # before allocating
         out = numpy_codec.checked_output(out, num_values)
         return compiled_codec.decode(payload, out, allow_nonfinite=allow_nonfinite)
@@ -136,14 +130,9 @@ def add_decoded(payload: Buffer, out: Vector, *, sign: Literal[1, -1] = 1) -> No
     Packed step codecs need no temporary vector.
     """
     numpy_codec.checked_output(out, out.size)
-    if uses_kernels(out.size):
-        from isles.proto.codec.compiled_codec import accumulate, read_levels
-
-        if levels := read_levels(payload, out.size):
-            run_spans(
-                lambda first, last: accumulate([levels], [sign], first, out[first:last], is_first=False), out.size
-            )
-            return
+    if uses_kernels(out.size) and (levels := read_levels(payload, out.size)):
+        run_spans(lambda first, last: accumulate([levels], [sign], first, out[first:last], is_first=False), out.size)
+        return
     combine = np.add if sign > 0 else np.subtract
     with np.errstate(over="ignore", invalid="ignore"):
         for start, part in numpy_codec.decode_parts(payload, num_values=out.size):

@@ -11,8 +11,6 @@ The factors are small integers and the unit is a power of two, so every processo
 each, and then each one's left and right factor in int8.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple

@@ -27,8 +27,6 @@ bit of the codec id would go unnoticed. Sizes are compared before anything is al
 decompressor trusts the size that a frame declares.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 import zlib

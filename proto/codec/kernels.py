@@ -9,8 +9,6 @@ would not be vectorised.
 The imported constants belong to the stored format and never change, so they cannot outdate numba's cache.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

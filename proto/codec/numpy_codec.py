@@ -4,8 +4,6 @@ Vectors are processed in chunks with scratch arrays that fit in the CPU cache. F
 times slower and take as much memory as the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -11,8 +11,6 @@ Encoding takes two passes: one measures the blocks, the other quantises and pack
 Run-length coded levels are chosen differently, in one pass; see `isles.proto.codec.numpy_sparse`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

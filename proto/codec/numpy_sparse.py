@@ -11,8 +11,6 @@ instead select each block's largest values, in the fraction that a Gaussian has 
 Outliers are never clamped to less than half their value, and a block's peak always gets a non-zero level.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Threads live for one call, unless the process asks to keep them. Work is divided
 results do not depend on the number of cores.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

@@ -4,14 +4,11 @@ The registry is closed. Payloads identify codecs by number and unknown numbers a
 arbitrary code. IDs and names never change meaning; a new layout gets a new codec version.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from types import MappingProxyType
 from typing import Final
 
 from isles.proto.errors import ConfigError
@@ -227,8 +224,8 @@ _ALL: Final[tuple[PlaneCodec | BlockCodec, ...]] = (
     BlockCodec(name="int4", codec_id=4, version=1, level_max=7, codes_per_byte=2),
 )
 
-CODECS_BY_ID: Final[Mapping[int, PlaneCodec | BlockCodec]] = MappingProxyType({codec.codec_id: codec for codec in _ALL})
-CODECS_BY_NAME: Final[Mapping[str, PlaneCodec | BlockCodec]] = MappingProxyType({codec.name: codec for codec in _ALL})
+CODECS_BY_ID: Final[Mapping[int, PlaneCodec | BlockCodec]] = frozendict({codec.codec_id: codec for codec in _ALL})
+CODECS_BY_NAME: Final[Mapping[str, PlaneCodec | BlockCodec]] = frozendict({codec.name: codec for codec in _ALL})
 CODEC_NAMES: Final = tuple(CODECS_BY_NAME)
 """Names of all codecs except the step codecs."""
 

@@ -1,7 +1,5 @@
 """Run-length coding of sparse levels: each byte is a run of zeros and the level after it. See `StepCodec`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -5,8 +5,6 @@ range. A payload thus covers 29 binades below its largest scale at any magnitude
 below 6e-5, a typical size for deltas. A block whose scale is below the payload's range is sent as zeros.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ BLAS and `einsum` choose their order, and whether to fuse multiplication and add
 element-wise operations are correctly rounded everywhere. Stored versions depend on these orders: never change them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

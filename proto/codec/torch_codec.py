@@ -1,7 +1,5 @@
 """The codecs for tensors. They run on the host, to which other tensors are copied. See also `torch_levels`."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import torch

@@ -1,7 +1,5 @@
 """Find and apply the `factors` of a matrix on the device that holds it. Nothing here waits for that device."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Decoding gives the bits of `numpy_codec`: a level times a scale of four mantissa
 same rule, but sums a block's squares in another order, so that a rare block gets the neighbouring scale.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final, NamedTuple
 
@@ -29,6 +27,7 @@ from isles.proto.codec.parallel import run_spans
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, STEP_SCALE_BITS, StepCodec
 from isles.proto.codec.scales import STEP_FLAT_LEVEL, choose_step_scales, read_step_scales
 from isles.proto.runtime.cores import available_cores
+lazy from isles.proto.codec.compiled_codec import Levels, quantise_blocks
 
 TINY: Final = torch.finfo(torch.float32).tiny
 DROPPED_BITS: Final = 23 - STEP_SCALE_BITS
@@ -64,8 +63,6 @@ def quantise(codec: StepCodec, values: Tensor, coarseness: Tensor | float = 1.0)
 
 def _quantise_on_host(codec: StepCodec, values: Vector, coarseness: float) -> tuple[Vector, Vector, Bytes]:
     if uses_kernels(values.size):
-        from isles.proto.codec.compiled_codec import quantise_blocks
-
         return quantise_blocks(codec, values, coarseness=coarseness)
     with np.errstate(all="ignore"):  # `compress` reports values that cannot be encoded
         peaks, energies = measure(values)
@@ -97,8 +94,6 @@ def dequantise(codec: StepCodec, scales: Tensor, packed: Tensor) -> Tensor:
 def decode_on_host(codec: StepCodec, scales: Vector, packed: Bytes, out: Vector) -> None:
     """Fill `out` with the values of these blocks, of which the last may be cut short."""
     if uses_kernels(out.size):
-        from isles.proto.codec.compiled_codec import Levels
-
         levels = Levels(codec, out.size, scales, packed)
         run_spans(lambda first, last: levels.unpack(first, out[first:last]), out.size)
     else:

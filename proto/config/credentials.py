@@ -1,7 +1,5 @@
 """Remove passwords and signatures from text that may quote a URL."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

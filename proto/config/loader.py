@@ -9,8 +9,6 @@ other settings may be adopted from it.
     flag      --step-seconds 0.1, or --worker.step-seconds 0.1 where `worker` is not the command's own section
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

@@ -3,8 +3,6 @@
 Both the broker's blob store and streamed training data use them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

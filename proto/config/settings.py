@@ -1,7 +1,5 @@
 """The settings sections that belong to no single component: `run`, and `task` for a custom task."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator

@@ -4,8 +4,6 @@ A process knows its own settings, this package's constants and the broker limits
 settings. A relation is checked when both of its values are known. Values are in seconds, and 0 disables a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol

@@ -5,8 +5,6 @@
 pydantic ignores the marks, so they change neither validation nor schemas.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

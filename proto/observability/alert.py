@@ -1,7 +1,5 @@
 """The words of an alert: its problem and its remedy. Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from isles.proto.messages import WarningInfo

@@ -1,7 +1,5 @@
 """The learner metrics that describe a mixture of data sources, such as `data_share/1 web`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Declare a process's data on standard error. Its log would not do, as it may have a higher level or go to a file."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Decide which text of an error may leave a machine. Any may quote the data, so the sender filters them all. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import IntEnum

@@ -4,8 +4,6 @@ Each log line is one event: `event` is a name from this table, and `source` iden
 dashboards depend on these names, so they are a stable interface.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 EVENTS: Final[dict[str, tuple[str, ...]]] = {

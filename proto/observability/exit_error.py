@@ -3,8 +3,6 @@
 Each Python process of a script does this, from its first import on, whether or not it has a `Learner`.
 """
 
-from __future__ import annotations
-
 import atexit
 import builtins
 import os
@@ -15,6 +13,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from typing import Any, Final, NoReturn
+lazy from pathlib import Path
+
+lazy from isles.proto.config.credentials import redact
+lazy from isles.proto.observability.logs import make_logger
 
 CHARACTERS_MAX: Final = 1000
 TRACEBACK_CHARACTERS_MAX: Final = 2500
@@ -78,11 +80,6 @@ def rank_field() -> dict[str, int]:
 
 
 def _write(error: BaseException) -> None:
-    from pathlib import Path
-
-    from isles.proto.config.credentials import redact
-    from isles.proto.observability.logs import make_logger
-
     if file := os.environ.get("ISLES_LOG__FILE"):
         logger = make_logger("worker", os.environ.get("ISLES_WORKER__ID") or "worker", file=Path(file))
         trace = redact("".join(traceback.format_exception(error)))[-TRACEBACK_CHARACTERS_MAX:]

@@ -1,7 +1,5 @@
 """Keep the warnings and errors of a process until its home broker has them. Performs no I/O."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -4,8 +4,6 @@ Nothing is configured globally, so several components can log separately in one 
 structlog is imported lazily because it would double the run time of `isles --help`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os
@@ -14,6 +12,8 @@ import sys
 from collections.abc import Callable, MutableMapping
 from pathlib import Path
 from typing import Any, Final, Protocol, TextIO
+
+lazy import structlog
 
 from isles.proto.errors import ConfigError
 from isles.proto.observability import rotation
@@ -127,8 +127,6 @@ def make_logger(process: str, name: str, *, file: Path | None = None, level: str
         ConfigError: If `file` cannot be written.
     """
     state = random.getstate()  # importing rich draws from it, and only one of a script's ranks makes a logger
-    import structlog
-
     random.setstate(state)
     stream: Any = _Lines(_printer(sys.stderr) if file is None else _appender(file))
     is_terminal = file is None and sys.stderr is not None and sys.stderr.isatty()

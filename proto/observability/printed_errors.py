@@ -3,8 +3,6 @@
 They are only ever quoted. The kind of an error comes from the event `process.failed`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ A full `broker.jsonl` becomes `broker.jsonl.000001`, the next one `broker.jsonl.
 its number, and the current file counts as the next one, so a number and an offset stay a valid read position.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 A path is relative to the folder in which the script was started. Its state is a digest, `OUTPUT` or `FORGOTTEN`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

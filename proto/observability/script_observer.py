@@ -3,8 +3,6 @@
 Python's audit events show that in any layout. They do not show what native code or other programs open.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Combine the sites' validations into one figure. Shared by broker, evaluator and monitor. Performs no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Decide whether a run's validation loss shows a problem. Shared by the evaluator and the monitor. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -8,8 +8,6 @@ a mark, so they validate nearly the same model without coordination. A site whos
 marks, which the others share.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

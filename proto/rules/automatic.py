@@ -4,16 +4,13 @@ Each part is a feature of the run record, added when the run is created. The rec
 values that apply without it.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Collection, Iterable, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from isles.proto.run.features import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, STEP_SCALING
 
-FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
+FIXED_BY: Final[Mapping[str, frozenset[str]]] = frozendict(
     {
         AUTO_INTERVAL: frozenset({"preset", "interval_steps"}),
         AUTO_OUTER_STEP: frozenset(  # the values of an outer step only work together
@@ -34,7 +31,7 @@ FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     }
 )
 """Feature -> the sync settings that switch it off."""
-REQUIRES: Final[Mapping[str, str]] = MappingProxyType({AUTO_CODEC: AUTO_INTERVAL, STEP_SCALING: AUTO_OUTER_STEP})
+REQUIRES: Final[Mapping[str, str]] = frozendict({AUTO_CODEC: AUTO_INTERVAL, STEP_SCALING: AUTO_OUTER_STEP})
 """Feature -> the feature with which it is switched off."""
 AUTOMATIC: Final = (*FIXED_BY, STEP_SCALING)
 """The features of a new run that has a budget in tokens, and no sync settings."""

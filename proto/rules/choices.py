@@ -1,7 +1,5 @@
 """Reduce a merge record to what workers follow. Pure."""
 
-from __future__ import annotations
-
 import math
 
 from isles.proto.messages import MergeRecord, SyncChoices

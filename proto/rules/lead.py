@@ -9,8 +9,6 @@ Learners that would spend most of their time waiting *wait first*: they take tho
 arrived, from the merged weights.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, Literal
 

@@ -4,8 +4,6 @@ The broker, `isles plan` and the benchmarks' virtual clock all call `plan_rounds
 `lead` and `stragglers` have its formulas.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Collection, Mapping, Sequence

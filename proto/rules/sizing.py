@@ -3,8 +3,6 @@
 The start-up checks, the broker's limits and `isles plan` share these formulas. A size is a number of values.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

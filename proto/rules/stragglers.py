@@ -9,8 +9,6 @@ or their sum, if the learners would wait first. The set is the largest one that 
 run the first term decides, and the set has everyone.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What the protocol adds to a round's payloads, for the planner and the virtual clock. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles.proto.messages import CHUNK_BYTES, PUSH_BYTES_MAX

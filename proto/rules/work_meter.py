@@ -1,7 +1,5 @@
 """Estimate the work of synchronising every fragment once, from samples of single fragments. Pure."""
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from collections.abc import Collection, Sequence

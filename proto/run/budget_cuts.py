@@ -15,8 +15,6 @@ estimate the progress with unmerged work. Any change of the budget must agree wi
 Replies can arrive out of order, so compare budgets with `budget_order`, never by size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Annotated, Final

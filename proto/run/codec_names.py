@@ -4,8 +4,6 @@ Four names are fixed. The rest have the form `step<S>`, where S is the quantiser
 Gaussian values, from 0.5 to 2.5 in increments of 0.01. Canonical names have no trailing zeros.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final
 

@@ -5,8 +5,6 @@ optimizer took away. The shares are bfloat16, rounded down, then compressed with
 after the last share have none. Stored versions depend on this format: never change it.
 """
 
-from __future__ import annotations
-
 import base64
 import struct
 import zlib

@@ -4,8 +4,6 @@ A run record lists the choices that were made when the run began. A merge record
 is replayed by what it lists. Those of earlier releases may hold further names, which have no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

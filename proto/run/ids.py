@@ -1,7 +1,5 @@
 """Identifier types and their validation rules."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final, NamedTuple
 

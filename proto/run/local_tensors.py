@@ -4,8 +4,6 @@ The manifest omits these tensors altogether. Their patterns are a task setting, 
 release pass on unchanged, and which every export has in its metadata.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

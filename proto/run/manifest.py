@@ -11,8 +11,6 @@ codec and the outer, a stripe is a tensor of its own. Adjacent rows would not do
 worker only, whose deltas would then be clipped or rejected as outliers.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import math
@@ -21,7 +19,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
-from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple, Self, get_args
 
 from isles.proto.errors import ManifestError, MessageError
@@ -105,7 +102,7 @@ ROLE_DTYPES: Final[Mapping[Role, Collection[str]]] = {
     "frozen": DTYPES,
 }
 
-NO_STRIPES: Final[Mapping[str, int]] = MappingProxyType({})
+NO_STRIPES: Final[Mapping[str, int]] = frozendict()
 
 _DIGEST_PATTERN: Final = re.compile(rf"[0-9a-f]{{{VALUES_DIGEST_CHARACTERS}}}")
 _ROLES: Final = frozenset(get_args(Role))
@@ -260,7 +257,7 @@ class Manifest:
     aliases: Mapping[str, str] = field(hash=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "aliases", MappingProxyType(dict(sorted(self.aliases.items()))))
+        object.__setattr__(self, "aliases", frozendict(sorted(self.aliases.items())))
         _check_tensors(self.tensors)
         _check_aliases(self.aliases, {spec.name for spec in self.tensors})
         _check_fragments(self.fragments, self.tensors)

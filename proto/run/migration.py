@@ -1,7 +1,5 @@
 """Bring a stored run record up to this release. Records in messages need no migration."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from isles.proto.run.features import AUTO_OUTER_STEP, RUN_FEATURES

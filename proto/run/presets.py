@@ -10,10 +10,7 @@ sets the interval H or the codecs, which depend on run length and network links.
     async        asynchronous local SGD, arXiv 2401.09135: one round per contribution
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Any, Final, Literal
 
 Preset = Literal["decoupled", "diloco", "streaming", "local-sgd", "async"]
@@ -23,7 +20,7 @@ QUORUM_MAX: Final = 100_000
 
 _ALL_LEARNERS: Final[dict[str, Any]] = {"quorum": QUORUM_MAX, "sync_requests": True, "merge_rule": "mean"}
 
-PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
+PRESETS: Final[Mapping[str, Mapping[str, Any]]] = frozendict(
     {
         "decoupled": {},
         "diloco": {

@@ -4,8 +4,6 @@ The first INIT writes the record, and later clients receive it on joining. A cli
 and the rest are adopted, so an additional worker needs only the broker's address.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Generator, Iterable, Mapping
@@ -127,7 +125,7 @@ NotNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Share = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]
 
 
-_FIXED_VALUES: Final = object()
+_FIXED_VALUES = sentinel("_FIXED_VALUES")
 """Serialisation context of `SyncSettings.fixed_values`."""
 
 

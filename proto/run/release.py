@@ -1,7 +1,5 @@
 """The rule that all processes of a run have the same release, by major and minor version. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles import __version__

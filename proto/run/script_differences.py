@@ -3,8 +3,6 @@
 The values hold only numbers, digests and fixed words. Runs store them, so their form is fixed.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

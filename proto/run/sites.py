@@ -1,7 +1,5 @@
 """Sites: the groups of workers that train on the same private data, and the operator's choice of their weights."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

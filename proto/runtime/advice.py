@@ -3,8 +3,6 @@
 Under Compose, the user's shell has no `isles`, and the variables have other names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple

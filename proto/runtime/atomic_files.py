@@ -1,7 +1,5 @@
 """Atomic, durable file replacement."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

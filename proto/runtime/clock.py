@@ -1,7 +1,5 @@
 """Injectable clocks. I/O drivers read the time here and pass it to the state machines."""
 
-from __future__ import annotations
-
 import time
 from typing import Protocol
 

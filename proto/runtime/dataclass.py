@@ -1,7 +1,5 @@
 """Lightweight dataclasses for frequently created values, such as state machine events and instructions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import dataclass_transform
 

@@ -4,8 +4,6 @@ Hashing is a major cost: every payload is hashed when produced and when stored, 
 learner. On a 2 GHz CPU without SHA extensions, BLAKE3 reaches 3 GB/s, ten times the speed of SHA-256.
 """
 
-from __future__ import annotations
-
 from blake3 import blake3
 
 type Digesting = blake3

@@ -1,7 +1,5 @@
 """Skip the garbage collection at the interpreter's exit, where that is silent."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

@@ -1,7 +1,5 @@
 """Say how to install an extra, for the way in which isles itself was installed."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 

@@ -4,8 +4,6 @@ The kernel releases a lock when its file is closed or its process dies, so a cra
 `flock` locks, as in every release, so processes of different releases exclude each other.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

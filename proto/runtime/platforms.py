@@ -1,7 +1,5 @@
 """Refuse unsupported operating systems before a missing standard module causes an obscure error."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

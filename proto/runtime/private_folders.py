@@ -1,7 +1,5 @@
 """Keep keys, rows and weights away from the machine's other users, and out of git."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

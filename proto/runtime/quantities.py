@@ -1,7 +1,5 @@
 """Format counts and sizes for messages."""
 
-from __future__ import annotations
-
 
 def counted(count: int, noun: str) -> str:
     """Format a count with its noun: `1 round`, `12,345 rounds`."""

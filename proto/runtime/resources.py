@@ -1,7 +1,5 @@
 """Read how much memory and disk space this process can still use."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ leaves the destination whole, and the next writer in the same place removes the 
 the whole machine or container dies between two renames is the earlier folder missing, until that writer puts it back.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

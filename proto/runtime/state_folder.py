@@ -1,7 +1,5 @@
 """The folder for what a user's processes must keep between runs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Decode the text files that users edit."""
 
-from __future__ import annotations
-
 from isles.proto.errors import ConfigError
 
 

@@ -5,8 +5,6 @@ That scheme is optional. `ws://HOST[:PORT][/PATH]` and `wss://...` carry all thr
 addresses of an active broker and its standbys are separated by commas.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ makes the client rejoin, as after a restart. The list of addresses may change du
 move.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ When the total exceeds the limit, the broker closes the largest connections of t
 Those clients reconnect and retry. Well-behaved clients buffer little, because credit bounds their data in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

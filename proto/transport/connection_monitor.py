@@ -5,8 +5,6 @@ byte counters. Estimates are sufficient, since a client that is disconnected by 
 closed on systems without these counters.
 """
 
-from __future__ import annotations
-
 import secrets
 import struct
 import time

@@ -5,8 +5,6 @@ handler runs in the same loop as the sockets, and the broker checks at start-up 
 refused.
 """
 
-from __future__ import annotations
-
 import secrets
 import struct
 import time

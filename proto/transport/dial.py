@@ -1,7 +1,5 @@
 """Create a client transport from one or several addresses and a key."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

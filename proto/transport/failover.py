@@ -1,7 +1,5 @@
 """Client transport that fails over between relay and home broker, as `isles.proto.client.failover` decides."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -13,8 +13,6 @@ therefore reported as wrong only after two keyless probes find a broker that req
 three sockets in between.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -4,8 +4,6 @@ Transports reconnect in the background for as long as they are open, so their ca
 a timeout error and the log name the cause. It is process-wide, like the proxy variables and certificates behind it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Literal

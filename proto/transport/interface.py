@@ -4,8 +4,6 @@ Only `poll` blocks, and it has a timeout. A message that cannot be queued is dro
 are the protocol's responsibility.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """What a client's transport knows about its three connections: resets, closed ports and TCP counters. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

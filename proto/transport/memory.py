@@ -3,8 +3,6 @@
 Messages are still serialised, so they pass the same validation as on the network.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 

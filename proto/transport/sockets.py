@@ -1,7 +1,5 @@
 """ZeroMQ socket handling shared by clients and brokers: polling, waking, sending and receiving."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -5,8 +5,6 @@ and its local port is checked before disconnecting. Duplicating it would be safe
 exhausted the descriptors.
 """
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import socket

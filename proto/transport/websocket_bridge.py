@@ -1,7 +1,5 @@
 """The client's end of the WebSocket tunnels: local endpoints for libzmq that lead to a ws:// or wss:// address."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

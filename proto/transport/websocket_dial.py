@@ -1,7 +1,5 @@
 """Open one WebSocket to a broker, and name the hop that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

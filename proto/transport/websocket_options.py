@@ -1,7 +1,5 @@
 """Choose the proxy and the TLS settings for a WebSocket address. This module loads no WebSocket library."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import ssl
@@ -12,6 +10,8 @@ from importlib import metadata
 from importlib.util import find_spec
 from typing import Final, Self
 from urllib.parse import unquote, urlsplit
+
+lazy from packaging.version import Version
 
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.extras import install_text
@@ -31,8 +31,6 @@ def require_websockets(purpose: str, library: str = "websockets") -> None:
     for name in (library, "packaging"):
         if find_spec(name) is None:
             raise ConfigError(f"{purpose} needs {name}, which is not installed. {remedy}")
-    from packaging.version import Version
-
     with suppress(metadata.PackageNotFoundError):  # a bundled copy has no metadata
         if library == "websockets" and Version(found := metadata.version(library)).release < WEBSOCKETS_MIN:
             needed = ".".join(map(str, WEBSOCKETS_MIN))

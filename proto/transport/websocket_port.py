@@ -7,8 +7,6 @@ Each tunnel is an ordinary TCP connection to the broker, so its keys and the lim
 they do to any client. The broker grants nothing by peer address. The limits here cover what the port itself holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

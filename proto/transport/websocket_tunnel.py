@@ -7,8 +7,6 @@ while writes to the other are waiting, which passes back-pressure on. ZeroMQ's h
 tunnel in both directions, so WebSocket pings are not needed to keep a proxy from closing it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

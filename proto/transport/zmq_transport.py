@@ -7,12 +7,10 @@ that is denied access reports the reason (`handshake.py`). For a WebSocket addre
 tunnels (`websocket_tunnel.py`).
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import zmq
 
@@ -36,11 +34,10 @@ from isles.proto.transport.handshake import HandshakeState
 from isles.proto.transport.interface import Arrival, Bytes
 from isles.proto.transport.link_state import LinkState
 from isles.proto.transport.sockets import Sockets
-
-if TYPE_CHECKING:
-    from isles.proto.transport.websocket_bridge import WebSocketBridge
-    from isles.proto.transport.websocket_options import WebSocketOptions
-    from isles.proto.transport.websocket_port import WebSocketPort
+lazy from isles.proto.transport import websocket_bridge
+lazy from isles.proto.transport.websocket_bridge import WebSocketBridge
+lazy from isles.proto.transport.websocket_options import WebSocketOptions, require_websockets
+lazy from isles.proto.transport.websocket_port import WebSocketPort
 
 CONNECT_MILLISECONDS: Final = 5_000
 """TCP connect timeout. Without it, the kernel's exponential backoff could delay reconnection by a minute after an
@@ -59,8 +56,6 @@ SAMPLE_SECONDS: Final = 0.25
 
 def websocket_options(address: WebSocketAddress, key: ClientKey | None) -> WebSocketOptions:
     """Return the proxy and TLS settings for an address. Raises ConfigError if this process cannot use the address."""
-    from isles.proto.transport.websocket_options import WebSocketOptions
-
     if key is None:
         raise ConfigError(
             f"The address {address} needs a key, as every WebSocket port does. Pass --key with a file from "
@@ -88,8 +83,6 @@ class ZmqClient(Sockets):
         self._bridge: WebSocketBridge | None = None
         if isinstance(address, WebSocketAddress):
             options = websocket_options(address, key)
-            from isles.proto.transport import websocket_bridge
-
             self._bridge = websocket_bridge.WebSocketBridge(options, reconnect_milliseconds_max / 1000)
         super().__init__()
         self.address = address
@@ -289,13 +282,9 @@ class ZmqBroker(Sockets):
 
         Raises ConfigError if the broker has no keys, the library is missing or the port is unavailable.
         """
-        from isles.proto.transport.websocket_options import require_websockets
-
         if self._authenticator is None:
             raise ConfigError("A WebSocket port requires keys, but this broker has none. Start it with --keys.")
         require_websockets("--websocket-port")
-        from isles.proto.transport.websocket_port import WebSocketPort
-
         self._websocket_port = WebSocketPort(host, port, self.address.from_here(), self._waiting_bytes_max)
         return WebSocketAddress.parse(f"ws://{host}:{self._websocket_port.port}")
 

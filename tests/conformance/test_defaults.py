@@ -1,7 +1,5 @@
 """Field defaults are frozen: they are omitted on the wire and in the index, so a change would alter stored data."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

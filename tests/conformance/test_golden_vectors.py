@@ -1,7 +1,5 @@
 """Golden messages: bytes written by earlier releases must keep their meaning."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

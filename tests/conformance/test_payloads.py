@@ -1,7 +1,5 @@
 """Golden payloads: data encoded by earlier releases must decode to the same values."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The settings digest must stay stable, because stored merge records refer to it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A ZeroMQ broker in a thread, and fixtures that configure and run the other services."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every failure mode in cases.toml names tests that exist."""
 
-from __future__ import annotations
-
 import ast
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients accept a late reply, as from a long link or a broker with a large store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Network failures between processes, and the errors that report them."""
 
-from __future__ import annotations
-
 import ast
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A stop during any wait of any process is not an error."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fuzzing fixtures for parsers of untrusted input: a sample of each message type, and a mutator."""
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Callable

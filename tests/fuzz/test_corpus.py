@@ -1,7 +1,5 @@
 """Known malicious inputs, fed to every parser of untrusted bytes. Add any input that fuzzing finds."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """Corrupted files and stored entries are either read or rejected with a one-line error."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

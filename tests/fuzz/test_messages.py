@@ -1,7 +1,5 @@
 """Untrusted headers give a message or a one-line error, within bounded memory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

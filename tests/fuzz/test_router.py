@@ -1,7 +1,5 @@
 """Fuzz the broker's state machine with hostile clients: quotas hold, and honest clients make progress."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

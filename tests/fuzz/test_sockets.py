@@ -1,7 +1,5 @@
 """Fuzz a broker process's three ports, with and without a key: memory stays bounded and an honest client is served."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Fixtures for complete runs of a small model through the command line."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

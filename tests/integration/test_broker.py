@@ -1,7 +1,5 @@
 """The broker as a process over ZeroMQ: kills, garbage, refused clients and restarts."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

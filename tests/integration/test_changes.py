@@ -1,7 +1,5 @@
 """A stopped run resumes with other workers, regions and settings, and loses no work."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

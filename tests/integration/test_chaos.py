@@ -1,7 +1,5 @@
 """A run of real processes survives each kind of fault and passes the audit."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The command line: help, error messages and imports."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -54,7 +52,7 @@ def test_help_imports_only_click_and_no_command() -> None:
     # `stdlib_module_names` omits the modules that Python's build generates.
     standard = sys.stdlib_module_names | {path.stem for path in Path(sysconfig.get_path("stdlib")).glob("*.py")}
     assert {name.partition(".")[0] for name in modules} - standard == {"click", "isles"}
-    assert modules.isdisjoint(entry.module for entry in COMMANDS.values())
+    assert modules.isdisjoint(entry.load().__name__ for entry in COMMANDS.values())
 
 
 @pytest.mark.long

@@ -1,7 +1,5 @@
 """The convergence benchmark: its statistics, and resuming from saved results."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`isles doctor` against brokers, other programs and closed ports, over local sockets."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

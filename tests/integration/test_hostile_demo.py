@@ -1,7 +1,5 @@
 """The hostile-learner benchmark at a small size: an attacker with a worker's key joins and is rejected."""
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A broker with keys over real sockets: assigned IDs, revocation and `isles unquarantine`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The peer comparison benchmark: socket counters, cost accounting, and a run without any peer installed."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

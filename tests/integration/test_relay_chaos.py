@@ -1,7 +1,5 @@
 """Relays are killed, frozen, cut off and lose their disks. Their regions keep training, and no work is lost."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections import Counter

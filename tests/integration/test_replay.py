@@ -1,7 +1,5 @@
 """A run with kills is replayed bit for bit, and damage to its version history is detected and named."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The scale benchmark at a small size, with real processes and a final check of digests."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The speed and memory benchmarks at a small size: each prints its table."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

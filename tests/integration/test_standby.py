@@ -1,7 +1,5 @@
 """An active and a standby broker on real PostgreSQL and S3, with failures during training."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`isles up` end to end: finishing, resuming, extending, interrupting and failing a run."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

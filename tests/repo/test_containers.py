@@ -1,7 +1,5 @@
 """Static checks of the Dockerfile and the compose file."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

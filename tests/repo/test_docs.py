@@ -1,7 +1,5 @@
 """Check the links, names and commands in the documentation against the code."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Run the example training loops with real processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

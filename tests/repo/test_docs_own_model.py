@@ -1,7 +1,5 @@
 """Check each row of the tensor tables in the reference against the code."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check that the example task is reproducible, tracks its shards and learns."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Check the preset tables in the tuning guide against the code."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import get_args

@@ -1,7 +1,5 @@
 """The import contracts of pyproject.toml hold."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

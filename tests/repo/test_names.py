@@ -1,7 +1,5 @@
 """Module names say what the module does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 VAGUE_MODULES = {"common", "helper", "helpers", "manager", "managers", "misc", "util", "utils"}

@@ -1,7 +1,5 @@
 """The package list, requirements and imports match the source tree."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

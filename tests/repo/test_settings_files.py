@@ -1,7 +1,5 @@
 """Every settings file and variable in the repository is valid."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

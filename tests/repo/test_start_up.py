@@ -1,7 +1,5 @@
 """Commands import heavy libraries only after parsing their arguments."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Text files are well formed and contain no machine-specific paths."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No file runs untrusted code or silently swallows errors."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

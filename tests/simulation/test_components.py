@@ -1,7 +1,5 @@
 """Test the simulator's disk, network, exact values and credit checker."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A failing seed prints the command that replays it.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """Test that a broker's listings can omit past learners, using the production membership and round logic."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 

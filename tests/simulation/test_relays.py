@@ -1,7 +1,5 @@
 """Test relay scenarios, routing and caching in the fault simulator."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

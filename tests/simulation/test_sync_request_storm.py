@@ -5,8 +5,6 @@ next round, which prompts all other learners, whose contributions are late in tu
 every step, regardless of the sync interval.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, Final, get_args

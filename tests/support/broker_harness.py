@@ -3,8 +3,6 @@
 `BrokerHarness` executes instructions synchronously. A `FakeClient` sends a message and returns the replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

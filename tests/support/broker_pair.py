@@ -1,7 +1,5 @@
 """Two broker processes on one shared store, each with its own disk and copy of the keys, and their clients."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -7,8 +7,6 @@ and any prefix of a file's unsynced bytes.
 Each index commit counts as one operation, since SQLite guarantees its atomicity.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

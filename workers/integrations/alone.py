@@ -7,8 +7,8 @@ from typing import Any
 from torch import nn
 
 from isles.proto.run.record import Budget
-from isles.workers.learner import Learner
 from isles.workers.learner.environment import FROM_ENV, default_budget
+from isles.workers.learner.learner import Learner
 from isles.workers.learner.local_runs import find_local_run, is_configured
 from isles.workers.learner.session.options import resolve_checkpoint_dir
 

@@ -1,13 +1,11 @@
 """The batch sampler that a callback puts in the place of the script's."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 
 from isles.workers.integrations.script import Groups, ScriptData
-from isles.workers.learner import Learner
 from isles.workers.learner.data.leased_batches import LeasedBatches
+from isles.workers.learner.learner import Learner
 
 
 class EpochSampler:

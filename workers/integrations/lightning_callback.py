@@ -4,8 +4,6 @@
 # `private_names` lists the members that this file uses.
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import inspect
 import math
 import signal
@@ -24,9 +22,9 @@ from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import FrameworkSession, check_options
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.integrations.staged_training import check_stages
-from isles.workers.learner import Learner
 from isles.workers.learner.comm.fingerprints import find_tokenizer
 from isles.workers.learner.data.loaders import batch_rule, count_text_tokens, indivisible
+from isles.workers.learner.learner import Learner
 from isles.workers.learner.loader_signals import FORKING, protect_loader_workers
 from isles.workers.learner.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
 from isles.workers.learner.randomness.reshuffling import reshuffle, resume_order, warn_of_fixed_order

@@ -1,7 +1,5 @@
 """Find the parameters that a trainer's loss owns, such as the classifier of sentence-transformers' `SoftmaxLoss`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, cast
 

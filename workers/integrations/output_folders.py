@@ -1,7 +1,5 @@
 """Keep workers from saving their frameworks' checkpoints to one folder, where they would replace each other."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

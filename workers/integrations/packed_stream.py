@@ -4,8 +4,6 @@ All ranks read the leased documents, but each tokenises only those that it is de
 learners may differ in their ranks and batch sizes, and a restart skips to its position without tokenising.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice

@@ -1,18 +1,16 @@
 """A batch sampler that divides a map-style `Dataset` among the learners of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sized
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from isles.proto.errors import UsageError
-from isles.workers.learner import Learner
 from isles.workers.learner.data.batch_rules import BatchRule
 from isles.workers.learner.data.leased_batches import LeasedBatches
 from isles.workers.learner.data.loaders import check_prefetching
 from isles.workers.learner.data.own_samplers import UnknownSamplerError, rule_for
+from isles.workers.learner.learner import Learner
 from isles.workers.learner.loader_signals import shield_spawned_workers
 
 

@@ -1,7 +1,5 @@
 """Describe what a training script would do without isles, in the same terms for every framework."""
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Callable, Mapping, Sequence

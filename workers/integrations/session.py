@@ -1,7 +1,5 @@
 """The part of a callback that all frameworks share: join, count, follow the run's progress, and leave."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Find the size of a site's private data from the loader that a script keeps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.utils.data import DataLoader

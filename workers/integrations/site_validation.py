@@ -1,13 +1,11 @@
 """Turn a framework's own evaluation into a validation of the global model."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Any, Final
 
-from isles.workers.learner import Learner
+from isles.workers.learner.learner import Learner
 
 PREFIX: Final = re.compile(r"^(eval|val|valid|validation)[_/]")
 """Removed from metric names, so that `eval_loss` and `val/loss` are both `loss`."""

@@ -3,8 +3,6 @@
 Learners share the epochs, so none may get that far, and the run would end without having trained those parameters.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Make torchtitan's `Trainer` a learner of a run. It keeps its parallelism, schedule and checkpoints."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Make a `transformers.Trainer`, or a subclass such as TRL's `SFTTrainer`, a learner of a run."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import warnings
@@ -21,12 +19,13 @@ from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.script import Groups, Script, ScriptData
 from isles.workers.integrations.session import FrameworkSession, check_options
 from isles.workers.integrations.site_size import describe_site
-from isles.workers.learner import Learner, private_names
+from isles.workers.learner import private_names
 from isles.workers.learner.comm.fingerprints import REFERENCE, SYNCED_REFERENCE, find_tokenizer
 from isles.workers.learner.data.batch_rules import BatchRule
 from isles.workers.learner.data.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.learner.data.own_samplers import is_from, is_plain
 from isles.workers.learner.data.script_stream import ScriptStream
+from isles.workers.learner.learner import Learner
 from isles.workers.learner.randomness.reshuffling import reshuffle, resume_order, warn_of_fixed_order
 from isles.workers.learner.rates.schedulers import DrivenScheduler, follows_metric
 from isles.workers.learner.stop.signals import DeferredSignals, signal_exit

@@ -11,8 +11,6 @@ the old or the new checkpoint. A corrupt checkpoint is logged and ignored, since
 unless it held local tensors. Loading never executes code.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

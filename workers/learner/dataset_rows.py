@@ -1,7 +1,5 @@
 """Trace the rows of a map-style data set back to the data sets that hold them, without reading any."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sized
 from typing import Any

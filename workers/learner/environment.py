@@ -3,8 +3,6 @@
 A variable is read only if its argument was omitted, so an unrelated or overridden one cannot cause an error.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from enum import Enum

@@ -1,7 +1,5 @@
 """Report a missing optional library by the flag that needs it."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 from isles.proto.errors import UsageError

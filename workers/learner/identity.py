@@ -9,8 +9,6 @@ a crash at any point it therefore gets the same ID. The broker ties an ID to a k
 keep to their own slots.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -7,8 +7,6 @@ would leave the others waiting. So the workers take such signals only from their
 Importing this module covers the workers that are forked while a handler is installed.
 """
 
-from __future__ import annotations
-
 import linecache
 import multiprocessing
 import os

@@ -8,8 +8,6 @@ The tables in which `nn.Module` keeps its parameters, buffers and hooks are not 
 them.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial, reduce

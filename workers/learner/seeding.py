@@ -3,8 +3,6 @@
 The broker knows the run's seed, the learner's name and its step, so a seed that follows from these alone is public.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

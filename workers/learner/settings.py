@@ -1,7 +1,5 @@
 """The `worker` and `evaluator` settings. They are local to a process; shared settings are in the run record."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Wrap functions of another library for as long as any learner in this process needs that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from threading import Lock

@@ -4,8 +4,6 @@ each rank:   step -> MetricWindow, sums on the device -> once a second, a copy t
 the leader:  Reporter, the mean over ranks -> LearnerReport -> the communication thread
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections import Counter, defaultdict

@@ -9,8 +9,6 @@ Every shard has the same number of slots per pass, so the broker's order, lowest
 The last slot of some shards is empty, and their cursors skip it.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from collections.abc import Callable, Iterable, Mapping

@@ -10,8 +10,6 @@ determines the next window, so a change of holder skips nothing and repeats only
     place = cursor %  windows per shard     index into a permutation seeded by (seed, shard, pass)
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass

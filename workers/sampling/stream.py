@@ -1,7 +1,5 @@
 """The one interface through which the built-in trainer reads batches, and the adapter for a task's own stream."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

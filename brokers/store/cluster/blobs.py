@@ -10,8 +10,6 @@ that name. A broker deletes only names that no later broker can refer to:
 Both rules need the index to be the current one, which `claims` establishes.
 """
 
-from __future__ import annotations
-
 import itertools
 import secrets
 import threading

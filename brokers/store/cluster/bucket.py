@@ -1,7 +1,5 @@
 """The S3 objects of one store, below `PREFIX/STORE_ID/`. The random ID keeps runs with the same prefix apart."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Disposable local files for S3 blobs: uploads in progress, and the most recently used blobs."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import tempfile

@@ -13,8 +13,6 @@ A broker lists the claims after it has written its own. Of two that start at onc
 therefore sees the other and stops.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import shlex

@@ -4,8 +4,6 @@ Arguments are bound on the client, so that many statements fit in one message an
 are sent with each transaction and end with it, so a pooler may give every transaction another session.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

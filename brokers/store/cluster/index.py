@@ -5,8 +5,6 @@ own. After any failure but a refused row the index stays unusable, because the b
 tables. A writer then gets StoreUnavailableError or StoreFencedError, and so steps down.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Create the PostgreSQL schema of a run: the common tables, the broker lease and the names of S3 objects."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from typing import Final

@@ -1,7 +1,5 @@
 """Count a run's standby brokers. Each keeps a row in the index, timed by the database's clock."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from typing import Final, NamedTuple

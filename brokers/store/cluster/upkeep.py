@@ -3,8 +3,6 @@
 No other code deletes blobs, and every batch of deletions follows a renewal of the claim.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import queue

@@ -4,8 +4,6 @@ A file's contents survive a power failure after `sync`, and its name after `sync
 operations is enough to enumerate every state that a crash can leave on disk.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -5,8 +5,6 @@ file watches it: a change shows that the holder lives, and silence that it is go
 A holder that was only frozen finds the other's name when it wakes, and exits before it writes again.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

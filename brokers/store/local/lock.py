@@ -1,7 +1,5 @@
 """Allow one writing process per store folder: by a file lock and, since that may hold only on one machine, a lease."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

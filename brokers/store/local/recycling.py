@@ -5,8 +5,6 @@ s, or 0.4 s if a virtual machine must get memory from its host. A run deletes as
 sizes.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from contextlib import suppress

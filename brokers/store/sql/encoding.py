@@ -1,7 +1,5 @@
 """Encoding of the index's column values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache

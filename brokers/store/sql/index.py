@@ -1,7 +1,5 @@
 """The `Index` in SQL. Only one thread may use it at a time, though not necessarily the thread that opened it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """SQL for learners, their work and their data shards."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import Final

@@ -1,7 +1,5 @@
 """The tables of the index, in SQLite's dialect. PostgreSQL's definitions are derived from them."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from functools import cache

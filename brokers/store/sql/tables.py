@@ -3,8 +3,6 @@
 Statements use `?` for arguments, and `IN ?` for a list. No statement contains a literal question mark or percent sign.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager

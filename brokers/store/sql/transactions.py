@@ -4,8 +4,6 @@ A transaction begins lazily at its first write, because most messages change not
 anyway, since there is no other writer.
 """
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The index in SQLite: one file, WAL, `synchronous=FULL` and exactly one connection."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import weakref

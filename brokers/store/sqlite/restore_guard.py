@@ -11,8 +11,6 @@ marker file named after it, which is removed on close:
 A reader's snapshot can keep the new number in the WAL. The markers of earlier starts then stay until it has arrived.
 """
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from contextlib import closing, suppress

@@ -6,8 +6,6 @@ present            killed       the same. SQLite reads the log into memory, and 
 absent             closed       nothing, since SQLite would create files. Reads fail once the index has changed
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

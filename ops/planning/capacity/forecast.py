@@ -1,7 +1,5 @@
 """Predict the choices and the rounds of a default run, by giving the outer's own rules the planned costs. No I/O."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Final

@@ -1,9 +1,10 @@
 """`isles plan --gpu-memory`: what a worker would choose on a GPU of some size, and its peak."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from rich.console import RenderableType
+lazy from rich.text import Text
 
 from isles.ops.format import make_table
 from isles.proto.errors import OutOfMemoryError
@@ -13,9 +14,6 @@ from isles.workers.trainer.training.device_memory import CONTEXT_BYTES, DeviceMe
 from isles.workers.trainer.training.memory_estimate import StepShape
 from isles.workers.trainer.training.memory_fit import make_planner
 from isles.workers.trainer.training.memory_plan import gibibytes
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 
 @dataclass(frozen=True)
@@ -45,8 +43,6 @@ class GpuPlan:
 
     def render(self) -> list[RenderableType]:
         """Format the plan for a terminal."""
-        from rich.text import Text
-
         gpu = f"a GPU of {gibibytes(self.gpu_bytes)}"
         if self.parts is None or self.total_bytes is None:
             return [Text(f"Training does not fit into {gpu}.", style="bold red"), Text(self.text), Text()]

@@ -1,7 +1,5 @@
 """Time the outer's and the learner's arithmetic on this machine, for `isles plan --measure`."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

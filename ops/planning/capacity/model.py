@@ -14,8 +14,6 @@ within a block need fewer. To use a run's own figures from `isles status`, pass 
 plan`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

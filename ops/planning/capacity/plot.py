@@ -1,16 +1,12 @@
 """Plots of bandwidth against link capacity per training method, and of link utilisation against H."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from matplotlib.axes import Axes
 
 from isles.ops.planning.capacity.model import Load, baseline_loads, loads, needs
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.terminal.plotting import COLOURS, GREY, new_figure, save
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 FACTORS = (0.25, 0.5, 0.75, 1, 1.5, 2, 3, 4, 6, 8)
 """Multiples of the planned H shown in the right panel."""

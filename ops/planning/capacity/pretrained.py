@@ -1,7 +1,5 @@
 """Plan for a transformers model, built from its config on the meta device."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from isles.ops.planning.capacity.settings import PlanSettings

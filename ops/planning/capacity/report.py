@@ -1,11 +1,13 @@
 """Table and JSON output of `isles plan`."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from rich.console import RenderableType
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from isles.ops.format import amount, bytes_text, counted, make_table, seconds_text
 from isles.ops.planning.capacity.forecast import Duration, duration, forecast
@@ -33,10 +35,6 @@ from isles.ops.planning.capacity.settings import (
 from isles.proto.rules.automatic import AUTOMATIC
 from isles.proto.rules.round_plan import MODE_TEXTS
 from isles.proto.rules.sizing import bits_of
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-    from rich.table import Table
 
 STAGES: Final = {"at the start": 0.0, "halfway": 0.5, "at the end": 1.0}
 """The progress at which the automatic choices are shown."""
@@ -103,8 +101,6 @@ def _load(load: Load, settings: PlanSettings) -> dict[str, Any]:
 
 def render(settings: PlanSettings) -> list[RenderableType]:
     """Format the plan for a terminal."""
-    from rich.text import Text
-
     up, down = value_bits(settings)
     head = (
         f"{amount(settings.parameters)} parameters at {settings.sites} sites, steps of {settings.step_seconds:.3g} s, "
@@ -121,8 +117,6 @@ def render(settings: PlanSettings) -> list[RenderableType]:
 
 
 def _default_run(settings: PlanSettings) -> list[RenderableType]:
-    from rich.text import Text
-
     return [
         Text(f"Without sync settings, a run with {_outers_text(settings)} chooses:"),
         _automatic_table(settings),

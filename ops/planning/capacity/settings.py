@@ -1,7 +1,5 @@
 """Settings of `isles plan`: the model, sites, links and synchronisation."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field

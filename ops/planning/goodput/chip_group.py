@@ -5,8 +5,6 @@ briefly and continues without the failed chips. A repaired chip rejoins at the n
 `return_wait_seconds`. Failures and repairs during a reconfiguration are handled in the same pause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from isles.ops.planning.goodput.scenario import Scenario

@@ -4,8 +4,6 @@ It is the reference for `isles.ops.planning.goodput.vectorised` and predicts run
 grows with the number of rounds, so use the vectorised simulator for a month with many fragments.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 

@@ -4,8 +4,6 @@ It models the timing of pauses, submissions and new versions at step boundaries,
 follow `isles.workers.learner.sync.state_machine`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 It uses the real outer's functions for the quorum, grace window and moving averages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from statistics import median

@@ -1,18 +1,14 @@
 """Plots of goodput against fleet size or a varied setting."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from matplotlib.axes import Axes
 
 from isles.ops.planning.goodput.published import published
 from isles.ops.planning.goodput.report import Varied, chips_text, system_text
 from isles.ops.planning.goodput.results import Outcome
 from isles.ops.terminal.plotting import COLOURS, GREY, new_figure, save
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 LABEL_GAP = 3.6
 """Minimum gap between line labels, in percentage points, so that they do not overlap."""

@@ -4,10 +4,7 @@ Each chip fails once a year on average. The paper gives neither the cost of a fa
 fields of `isles.ops.planning.goodput.scenario.Scenario` are fitted to these 30 values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from isles.ops.planning.goodput.results import Outcome
@@ -16,7 +13,7 @@ from isles.ops.planning.goodput.scenario import System
 CHIPS: Final = (150_000, 300_000, 600_000, 1_200_000, 2_400_000)
 LEARNERS: Final = (2, 4, 8, 16)
 
-PUBLISHED: Final[Mapping[tuple[System, int], tuple[int, ...]]] = MappingProxyType(
+PUBLISHED: Final[Mapping[tuple[System, int], tuple[int, ...]]] = frozendict(
     {
         ("data-parallel", 1): (72, 57, 38, 27, 18),
         ("elastic", 1): (88, 80, 69, 58, 40),

@@ -1,18 +1,15 @@
 """Table and JSON output of the goodput simulation."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from rich.table import Table
 
 from isles.ops.format import amount, make_table, seconds_text
 from isles.ops.planning.goodput.published import differences, published
 from isles.ops.planning.goodput.results import Outcome
 from isles.ops.planning.goodput.scenario import SYSTEM_NAMES
-
-if TYPE_CHECKING:
-    from rich.table import Table
 
 Varied = Sequence[tuple[str, Outcome]]
 """Pairs of the varied setting's value (empty if nothing was varied) and its outcome."""

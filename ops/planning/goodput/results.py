@@ -1,7 +1,5 @@
 """Result types of the goodput simulation. Importable without NumPy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -6,8 +6,6 @@ failures but not the cost of a failure: `restart_seconds`, `scale_down_seconds`,
 assumptions or run settings.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field

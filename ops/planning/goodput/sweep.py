@@ -1,17 +1,16 @@
 """Run a goodput simulation for every combination of fleet size, system and varied setting."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from isles.ops.planning.goodput.scenario import Scenario, System
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import UsageError
-
-if TYPE_CHECKING:
-    from isles.ops.planning.goodput.results import Outcome
+lazy from isles.ops.planning.goodput.event_driven import GoodputSimulator
+lazy from isles.ops.planning.goodput.results import Outcome
+lazy from isles.ops.planning.goodput.trace import Trace, draw
+lazy from isles.ops.planning.goodput.vectorised import simulate
 
 SECTION: Final = "goodput"
 """Section name used in error messages. These settings exist only as flags."""
@@ -42,10 +41,6 @@ class Sweep:
 
 def run_sweep(sweep: Sweep, overrides: Sequence[Override], *, is_by_events: bool) -> Iterator[tuple[str, Outcome]]:
     """Yield each simulation's setting value and outcome. Systems on the same fleet share a failure trace."""
-    from isles.ops.planning.goodput.event_driven import GoodputSimulator
-    from isles.ops.planning.goodput.trace import Trace, draw
-    from isles.ops.planning.goodput.vectorised import simulate
-
     runs = list(sweep.runs())
     if is_by_events and max(sweep.chips) > EVENTS_CHIPS_MAX:
         raise UsageError(f"--events supports at most {EVENTS_CHIPS_MAX:,} chips. Omit it for larger fleets.")

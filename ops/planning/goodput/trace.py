@@ -4,8 +4,6 @@ Times are seconds from the start. Each event type has its own random stream, so 
 example, does not change which chips fail.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Final

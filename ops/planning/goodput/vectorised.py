@@ -1,7 +1,5 @@
 """Vectorised goodput simulator, which handles millions of chips in seconds by processing failures as arrays."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@ The rules match the event-driven `isles.ops.planning.goodput.chip_group`. Values
 computed as arrays. Only the chain of pauses is sequential, at a few operations per pause.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass

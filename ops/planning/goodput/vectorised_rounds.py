@@ -5,8 +5,6 @@ arrays have one column per learner. The rules match `isles.ops.planning.goodput.
 own functions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final

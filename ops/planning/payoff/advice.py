@@ -1,7 +1,5 @@
 """Name what limits a fleet's speed-up, and find the change that raises it most, by estimating each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The first lines of `isles plan`, and their JSON form."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from isles.ops.format import amount, brief, counted, seconds_text

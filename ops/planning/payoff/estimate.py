@@ -4,8 +4,6 @@
 and the slowest one's link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

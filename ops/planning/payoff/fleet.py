@@ -1,7 +1,5 @@
 """The workers and the budget of a planned run, from a trial or from flags. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The *worth* is the steps that one machine needs for the fleet's final loss, over
 "More workers" in `docs/benchmarks.md`. A test derives the tables from the results in `benchmarks/`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from itertools import pairwise

@@ -4,8 +4,6 @@ As in production, a crash loses the open transaction, unsent messages, partial u
 transactions and the blobs on disk survive.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Host of the simulated broker, with a disk and a clock. It can freeze and lose power."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import lru_cache

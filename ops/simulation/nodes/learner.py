@@ -1,7 +1,5 @@
 """Simulated learner: the production state machine, pending delta and client protocol on exact integers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Final

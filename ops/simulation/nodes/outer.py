@@ -1,7 +1,5 @@
 """Simulated outer: the production service with a simulated connection, executor and clock."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from concurrent.futures import Executor, Future

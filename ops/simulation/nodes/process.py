@@ -1,7 +1,5 @@
 """State of a simulated process: its actor, clock, liveness and the events queued while it is frozen."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field

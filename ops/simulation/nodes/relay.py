@@ -4,8 +4,6 @@ A relay acts as the broker for its region, so it has its own `Delivery`. The hom
 separate client process.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Production failover is driven by timeouts (`isles.proto.client.failover`). Here 
 at moments when they should never happen.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, Final

@@ -22,8 +22,6 @@ Under the rule `rda`, the lengthening is limited to what the step's rate and mom
 The bits do not depend on the processor. Stored versions depend on every constant here: never change them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial

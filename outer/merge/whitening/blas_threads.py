@@ -1,7 +1,5 @@
 """Keep BLAS on its calling thread while any merge whitens. Idle BLAS threads would spin on the merges' cores."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import ExitStack
 from functools import cache

@@ -4,8 +4,6 @@ One vector of the pool holds everything that is larger than a block: first the b
 being whitened.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import lru_cache, partial

@@ -6,8 +6,6 @@ product exactly in any order, at twice the speed of float64. Only the sign of a 
 Stored versions depend on every constant here: never change them.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import numpy as np

@@ -10,8 +10,6 @@ numba does not check bounds: `compiled` derives all shapes from the band's. The 
 the stored format and never change, so they cannot outdate numba's cache.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

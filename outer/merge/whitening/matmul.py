@@ -4,8 +4,6 @@ Use them only for products that are exact in any order, since they fuse multipli
 can. Nothing here then affects a result, so kernels in other files may call them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 from typing import Any, Final, cast

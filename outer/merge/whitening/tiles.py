@@ -15,8 +15,6 @@ multiple of 2^-22, and no partial sum reaches 2^9, so float64 computes the produ
 versions depend on every constant here: never change them.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence

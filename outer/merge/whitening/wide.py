@@ -10,8 +10,6 @@ The large products are those of `exact_products`. They compute only corrections,
 values, so a small value is never rounded away. Stored versions depend on every constant here: never change them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator, Sequence

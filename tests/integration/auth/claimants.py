@@ -5,8 +5,6 @@ which the worker kills itself, or is empty. Each line of standard output is a JS
 `started`, `id` (with `rejoin` and `folder`), `error` and `ended`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A broker process with keys, and helpers for its clients."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Worker processes that share a key each get one ID, even if they are killed during the assignment."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Key revocation and rotation during an upload and during training."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A broker process's memory stays bounded under unauthenticated peers, endless messages and connection floods."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """Quarantine and release of a repeatedly rejected learner, with broker and outer processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 The relay here is a proxy that only forwards bytes, so it has the home broker's key.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """An in-process cluster for learner tests: a real broker and outer in threads, over the memory transport."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import threading

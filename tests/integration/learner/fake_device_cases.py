@@ -88,8 +88,8 @@ def test_the_example_task_validates_and_samples(pytestconfig, monkeypatch):
 
 
 def test_the_doctor_passes_a_device_without_streams(monkeypatch, capsys):
-    monkeypatch.setattr("isles.workers.learner.devices.selection.choose_device", lambda name: torch.device(DEVICE))
-    monkeypatch.setattr("isles.ops.doctor.training.examine_training", lambda *_: [])  # no other process has this device
+    monkeypatch.setattr("isles.ops.cli.doctor.choose_device", lambda name: torch.device(DEVICE))
+    monkeypatch.setattr("isles.ops.cli.doctor.examine_training", lambda *_: [])  # no other process has this device
     monkeypatch.setattr("isles.ops.doctor.round_trial.WIDTH", 18)
     assert run(["doctor", "--device", "cuda", "--json"]) == 0
     verdicts = {one["check"]: one["verdict"] for one in json.loads(capsys.readouterr().out)["findings"]}

@@ -1,7 +1,5 @@
 """A checkpoint is consistent: model, optimizer, data cursor and schedule belong to the same step of one run."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Custom training loops: interrupted calls, changed models, and unusual folders and optimizers."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Export of a run's parameters to a safetensors file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Joining a run, and the reasons for which a learner is refused."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Two learners, a broker and an outer are killed and restarted on a seeded schedule."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A model that is large relative to scaled-down limits, on a link that is slow relative to the default timeouts."""
 
-from __future__ import annotations
-
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor

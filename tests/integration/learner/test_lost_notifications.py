@@ -1,7 +1,5 @@
 """Notifications only reduce latency: learners work correctly if all of them are lost."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A model with mixed dtypes, tied weights and buffers: training, restarts and refused joins."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Both learners take a few steps on their own data and submit all their work, in o
 with a float64 reference.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Optimizers that keep their own copies of the parameters stay in sync with the run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A repeatedly rejected learner stops with the reason, and can rejoin after its release."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

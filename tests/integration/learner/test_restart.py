@@ -1,7 +1,5 @@
 """A learner restarts from its checkpoint, whatever the checkpoint's age and state."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A batch of NaN, in a model that uses its buffers while it trains."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

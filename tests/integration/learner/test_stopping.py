@@ -1,7 +1,5 @@
 """A stop request ends every wait of a learner."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Learners train one model despite failures of the broker, the outer and other learners."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A process of one run never joins another run with the same name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A model with parameters that no gradient ever reaches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

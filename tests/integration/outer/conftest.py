@@ -1,7 +1,5 @@
 """A single-threaded cluster with a real broker, real outers and scripted learners."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial

@@ -1,7 +1,5 @@
 """Outer checkpoints, and recovery from them at start, failover and shutdown."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

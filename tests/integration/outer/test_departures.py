@@ -1,7 +1,5 @@
 """Rounds do not wait for a timeout when a process is known to be gone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Failover between outers, and fencing of the failed one."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

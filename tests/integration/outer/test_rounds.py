@@ -1,7 +1,5 @@
 """Rounds against a real broker: merges, rejections and replay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

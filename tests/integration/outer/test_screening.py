@@ -1,7 +1,5 @@
 """Screening of one hostile learner among honest ones, with a real broker and outer, including failover and replay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

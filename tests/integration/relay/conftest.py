@@ -1,7 +1,5 @@
 """A home broker, relays and workers over real sockets, with a link that can be cut and that counts bytes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

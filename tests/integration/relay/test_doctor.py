@@ -1,7 +1,5 @@
 """`isles doctor` checks the broker behind a relay, and distinguishes a cut link from another program."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A region with keys: admission, revocation and tampering by a relay."""
 
-from __future__ import annotations
-
 import signal
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A region behind its relay, over real sockets: kills, a cut link and a lost disk."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

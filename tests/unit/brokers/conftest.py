@@ -1,7 +1,5 @@
 """Fixtures for an in-memory broker with a two-fragment run and its clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The broker reuses the memory of freed chunks."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

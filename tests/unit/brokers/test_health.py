@@ -1,7 +1,5 @@
 """The HTTP health probe."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.brokers.health import serve_health

@@ -1,7 +1,5 @@
 """Manifests of large models against the default limits, and checkpoints that are slow or do not fit."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

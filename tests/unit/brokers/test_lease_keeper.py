@@ -1,7 +1,5 @@
 """When the active broker gives up its lease."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The broker's event loop, stepped over the in-memory transport with a real client."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 import threading

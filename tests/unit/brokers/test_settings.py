@@ -1,7 +1,5 @@
 """Inconsistent broker settings are refused with a remedy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Human-readable number formats."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Locking and persistent state of a run folder."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

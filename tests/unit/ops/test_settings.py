@@ -1,10 +1,8 @@
 """Operator settings, and loading every section without a tensor library."""
 
-from __future__ import annotations
-
 import pytest
 
-from isles.ops.settings import SECTIONS, UpSettings, parse_workers, section_models
+from isles.ops.settings import UpSettings, parse_workers, section_models
 from isles.proto.config.settings import CustomTaskSettings
 
 
@@ -50,4 +48,4 @@ def test_all_sections_are_frozen_and_refuse_unknown_keys() -> None:
 def test_only_a_custom_task_accepts_any_key() -> None:
     models = section_models(has_own_task=True)
     assert models["task"] is CustomTaskSettings
-    assert set(models) == set(SECTIONS)
+    assert set(models) == set(section_models())

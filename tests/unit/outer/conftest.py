@@ -1,7 +1,5 @@
 """Message factories and a fake I/O context for outer tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for bit-exact replay and the detection of altered history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any

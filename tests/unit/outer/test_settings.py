@@ -1,7 +1,5 @@
 """Tests for outer settings and default IDs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for token weights and the outer step fraction."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

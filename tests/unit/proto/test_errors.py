@@ -1,7 +1,5 @@
 """Quoting of untrusted values in error messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.proto.errors import place_of

@@ -1,7 +1,5 @@
 """Message serialisation and validation."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgpack

@@ -1,7 +1,5 @@
 """An in-memory, read-only broker that serves versions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Pair the tensors of a script's weight average with those of its model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ torch counts no writes through `.data` or by a fused optimizer, hence the sample
 because an evaluation may merge adapters or add caches, also at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter

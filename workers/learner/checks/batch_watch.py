@@ -4,8 +4,6 @@ The deltas cannot show this. Learners that start a few steps apart send differen
 sites with large batches send nearly equal deltas for different ones.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The life cycle of a check."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from isles.workers.learner.sync.events import StepReport

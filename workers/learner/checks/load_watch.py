@@ -6,8 +6,6 @@ before the first load, and the loaded ones. A load is in effect if the parameter
 to their own.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -4,8 +4,6 @@ Augmentation gives equal rows different inputs, which hides them from `BatchWatc
 are, so each of those fields has its own checksum.
 """
 
-from __future__ import annotations
-
 import threading
 import zlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Refuse a start at which a learner's local tensors have lost their training, or would lose it in a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ torch copies a module's hooks with it, and has no way to exclude one. Its global
 run before a forward pass get no keyword arguments, and there are none for `load_state_dict`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Refuse optimizers that do not match the model: one that was left out, or one that has gained a foreign tensor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Such a step does not call the optimizer, or passes `found_inf` to a fused one. A
 it, such as a CUDA graph, so the scale must also be falling. Numbers on a GPU are read one step later.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Sequence
 from typing import Final

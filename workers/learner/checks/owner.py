@@ -1,7 +1,5 @@
 """Run all checks of a learner's process through their life cycle, and remember a refusal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path

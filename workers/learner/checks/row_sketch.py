@@ -4,8 +4,6 @@ No row is loaded. A row is known by what the data set keeps of it in memory, suc
 otherwise by its position in the data set that was split, together with a mark that tells that data set from others.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import zlib

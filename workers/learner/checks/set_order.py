@@ -4,8 +4,6 @@
 Those that are started by hand need it only if their code has such a line, so only they are compared.
 """
 
-from __future__ import annotations
-
 import ast
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Quantise a pending delta into a contribution and its payload. CPU-heavy; performs no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """Describe a script's code and config files, by which `isles compare` tells its runs apart."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -4,8 +4,6 @@ Learners that differ in these have tensors of the same shapes, so they would mer
 Only effective values are compared, never a whole config, which changes with a library's release.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Fetch the global parameters from the broker without joining as a learner, for evaluation and export."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final

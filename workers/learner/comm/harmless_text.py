@@ -3,8 +3,6 @@
 No rule can tell a password from another word. So a text is sent only if it is a number, or a word of the script's code.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence

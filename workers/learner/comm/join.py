@@ -4,8 +4,6 @@ The first INIT wins atomically. Later learners adopt the run record and the stor
 never replace an existing run's parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Report the progress of a join, and wait for the run's parameters as long as they keep arriving."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 Learners that number their labels differently have models of the same shape, whose gradients oppose each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from typing import Final

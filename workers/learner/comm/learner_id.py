@@ -1,7 +1,5 @@
 """Decide where a learner's ID comes from: the user, the broker or the host name."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack

@@ -1,9 +1,6 @@
 """Build the manifest and the run record of a new run. The fault simulator uses this too, without torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from isles.proto.config.credentials import secret_settings
 from isles.proto.rules.automatic import AUTO, AUTOMATIC, without_fixed
@@ -12,9 +9,8 @@ from isles.proto.run.features import ABSOLUTE_BUFFERS, AUTO_INTERVAL, PRIVATE_SI
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings, TokenUnit
 from isles.workers.learner.task_names import BUILT_IN_TASKS
-
-if TYPE_CHECKING:
-    from isles.workers.learner.tensors.inspection import ModelTensors
+lazy from isles.workers.learner.tensors.inspection import ModelTensors
+lazy from isles.workers.learner.tensors.sketches import frozen_sketches
 
 
 @dataclass(frozen=True)
@@ -41,8 +37,6 @@ class NewRun:
 
     def with_sketches(self, tensors: ModelTensors, manifest: Manifest) -> NewRun:
         """Admit the frozen weights in other types too. The built-in tasks load them in one type everywhere."""
-        from isles.workers.learner.tensors.sketches import frozen_sketches  # loads torch
-
         if self.task in BUILT_IN_TASKS:
             return self
         return replace(self, frozen_sketches=frozen_sketches(manifest, tensors.read_frozen))

@@ -3,8 +3,6 @@
 The learner's checkpoint folder is cleared in place, so that a privacy ledger in it goes on counting.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Sequence

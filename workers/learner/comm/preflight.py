@@ -3,8 +3,6 @@
 What cannot work raises ConfigError. What is only estimated to be too small logs a warning.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

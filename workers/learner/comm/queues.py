@@ -4,8 +4,6 @@ The mailbox stays bounded when one side is slow. A newer version or sync request
 fragment, and other events concern the fragment's single open contribution.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Send a learner's PROGRESS: as heartbeats, which also measure the round trip, and when the broker needs it sooner."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

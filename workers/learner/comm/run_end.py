@@ -1,7 +1,5 @@
 """Wait, after a learner's own work is settled, until it has received the run's final versions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A learner's view of the run record, which an operator may change at any time, and of how much budget is spent."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Short exchanges with the broker before training: read the run record, request a learner ID, open a session."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final

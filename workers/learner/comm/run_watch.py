@@ -1,7 +1,5 @@
 """The run's state as the broker last reported it, and the duration of the broker's silence. Pure."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from isles.proto.messages import Heads, Pace, RunState, Scaling

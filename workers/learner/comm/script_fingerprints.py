@@ -1,7 +1,5 @@
 """Describe a script's learning rate, RoPE, chat template and adapters for `check_script`, by their effect."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Describe a script's command line, optimizers and files, by which `isles compare` tells its runs apart."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import defaultdict

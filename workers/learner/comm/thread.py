@@ -9,8 +9,6 @@ An unreachable broker, a slow link or a dead outer affects only this thread. A t
 heartbeats are on time for a model of any size.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -9,8 +9,6 @@ NEW_VERSION and a reply may overtake each other. The contribution status in NEW_
 newer than in any reply with an older head, and no newer than in one with the same head.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

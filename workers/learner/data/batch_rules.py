@@ -4,8 +4,6 @@ A rule looks at a window of several shards, but takes each shard's examples in o
 says exactly what was trained on, and a learner that leaves passes the rest of its window on to the others.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections import deque

@@ -1,7 +1,5 @@
 """Describe a map-style data set by a few of its rows, and refuse a learner whose rows are not the run's."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import Counter, defaultdict

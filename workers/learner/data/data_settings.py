@@ -1,7 +1,5 @@
 """Describe a script's data in its run's record, and refuse a learner whose cursors would mean other rows."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from torch.utils.data import DataLoader

@@ -1,7 +1,5 @@
 """The shards that a data loader holds, and how far each is drawn and trained on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

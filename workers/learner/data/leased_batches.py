@@ -8,8 +8,6 @@ Every rank keeps the same state and reads its own slice of each batch. All decis
 learner's properties, which are equal on all ranks, and on the first rank's clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 All ranks read the same examples, so they reach the end of a file in the same call.
 """
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Mapping, Sequence

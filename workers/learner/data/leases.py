@@ -10,8 +10,6 @@ Every rank has its own `ShardLeases`, and all make the same calls. Decisions the
 properties, the reader's cursors and the times that the caller passes, which must be equal on all ranks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """Inspect a script's `DataLoader`, and copy it with other indices."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sized

@@ -1,7 +1,5 @@
 """Recognise a script's own batch sampler, and return the rule that forms such batches from leased examples."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Describe a script's streamed `datasets` data set, and load its batches from a `LeasedStream`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property

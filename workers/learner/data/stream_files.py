@@ -1,7 +1,5 @@
 """Turn a `datasets.IterableDataset` into the files that learners lease, and say what prevents that."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from copy import deepcopy

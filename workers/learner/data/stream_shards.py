@@ -4,8 +4,6 @@ A shard is a file, or one of every k examples of a file if there are few. Its cu
 examples that were trained on in it.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import zlib

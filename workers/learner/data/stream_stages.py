@@ -10,8 +10,6 @@ each file, which changes the result of those that count, repeat or mix examples.
 These rules give cursors their meaning, so stored runs depend on them.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Configure torch's CUDA allocator. It reads its variables only once, so this module imports no torch."""
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import MutableMapping

@@ -8,8 +8,6 @@ inherited event, stream or pinned buffer. Their owners register with `keep_after
 collector ignores all inherited objects, which may include a closed learner that the parent has not collected yet.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 from threading import get_ident

@@ -1,7 +1,5 @@
 """Cut host tensors from slabs of pinned memory, for checkpoints and for vectors that a GPU has no room for."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Turn the out-of-memory errors of CUDA, MPS and the host into one error that names the remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -4,8 +4,6 @@ Only the training thread calls CUDA, since a call from any other thread can brea
 between the device and a `Parcel`, and then a copy that sets the parcel's flag. Other threads only look at that flag.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from threading import Lock
 from typing import Final

@@ -1,7 +1,5 @@
 """Run the user's code without using up their random numbers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

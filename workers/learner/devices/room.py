@@ -1,7 +1,5 @@
 """Decide whether a GPU has ample room for a learner's own vectors."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

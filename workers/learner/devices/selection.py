@@ -1,7 +1,5 @@
 """Select the torch device of a process and log the choice."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

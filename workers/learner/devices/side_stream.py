@@ -1,7 +1,5 @@
 """Run work on a GPU beside the training stream, so that its copies from and to the host overlap with training."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager

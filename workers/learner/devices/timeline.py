@@ -1,7 +1,5 @@
 """Measure a learner's time where it passes: on a GPU, the host only queues work, and may be far ahead of it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Send the inputs of a forward pass to a device."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

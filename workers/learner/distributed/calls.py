@@ -10,8 +10,6 @@ worker coordinate their ranks only through `Calls.call`. In it, all of the leade
 other ranks wait in `_follow`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ dies or closes it, the ranks that wait for that one fail at once. A rank that is
 keep-alives (see `connection`). Messages are msgpack.
 """
 
-from __future__ import annotations
-
 import copy
 import secrets
 import time

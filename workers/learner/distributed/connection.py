@@ -4,8 +4,6 @@ A thread on each rank exchanges a byte with the leader. Other waits therefore ne
 out, Gloo closes all sockets of the group, which ends them too.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The leader's flat view of a model that is spread over ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from typing import Final
 

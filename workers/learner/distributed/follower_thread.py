@@ -1,7 +1,5 @@
 """The thread on each follower that takes payloads from the leader, and sends it levels. See `parts`."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The ranks of one learner, and the leader's operations on their whole model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Combine what each rank holds into one whole model, and check that the parts fit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pydantic import BaseModel

@@ -7,8 +7,6 @@
 The threads use the ranks' private channel, so they cannot wait for the model's own collectives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The operations that every rank, the leader too, performs on its own part of the model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -13,8 +13,6 @@ their own commit file, whereas these files belong to the leader's checkpoint: it
 them atomically with the sync state. It also loads only into state that exists, which a new optimizer does not have.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

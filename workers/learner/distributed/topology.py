@@ -1,7 +1,5 @@
 """Find the ranks that train one model together, from the model alone and without communication."""
 
-from __future__ import annotations
-
 import gc
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 A call moves one bucket, with one message per rank. No rank but the leader receives more than its own part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The loop of `Learner.epochs`, with the batches of its shared loader."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import replace

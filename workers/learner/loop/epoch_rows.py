@@ -3,8 +3,6 @@
 An *ordinal* counts one worker's batches in its present epoch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

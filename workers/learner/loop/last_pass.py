@@ -1,7 +1,5 @@
 """Hold the final weights in the model through a loop's last pass, in which scripts train once more and then save."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 

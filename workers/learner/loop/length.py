@@ -1,7 +1,5 @@
 """Derive a run's budget from a script's loop, and map the run's work back to the script's numbers."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Final, Literal

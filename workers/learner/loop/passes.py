@@ -1,7 +1,5 @@
 """Tell which passes of a loop end with an optimizer step."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from contextlib import ExitStack

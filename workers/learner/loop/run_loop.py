@@ -3,8 +3,6 @@
 Everything is collective, except the properties.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Look into the loader that a script shares, and copy its wrapper."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sized
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The loader that `Learner.share` returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import repeat

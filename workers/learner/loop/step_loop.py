@@ -1,7 +1,5 @@
 """The loop of `Learner.steps`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 

@@ -4,8 +4,6 @@ Blocks are consecutive, so that a script can accumulate gradients by its step. T
 warm-up needs exact numbers, and at the end, where the other workers would wait for a long one.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

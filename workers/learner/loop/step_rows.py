@@ -1,7 +1,5 @@
 """The batches of a shared loader in `Learner.steps`. They go on from one epoch into the next. All is collective."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Iterator, Mapping

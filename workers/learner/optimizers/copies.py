@@ -10,8 +10,6 @@ decay of 0.1. Later the copies drift, and averages can come to resemble paramete
 classification is checkpointed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext

@@ -5,8 +5,6 @@ The outer lengthens every delta about G times, with the decay in it. So only one
 compiled update meets just two values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ its step. A report that is too large for some values makes those grow without en
 instead: see `decay_thinning`. The steps of a CUDA graph can be counted, but not thinned.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

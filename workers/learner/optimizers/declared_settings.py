@@ -4,8 +4,6 @@ A parameter group also holds values that training changes, such as a decayed rat
 restored. To tell them apart, a checkpoint keeps what the script declared at its start.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Treat a learner's one or more inner optimizers as a unit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cached_property

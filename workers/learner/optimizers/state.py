@@ -1,7 +1,5 @@
 """Convert an optimizer's state to plain containers and dense host tensors for a checkpoint, and restore it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

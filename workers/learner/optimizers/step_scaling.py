@@ -8,8 +8,6 @@ Local tensors are not averaged, so they keep their rate. So does a step in a CUD
 ever.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Decide with Opacus's accountant whether a step fits into a site's budget, and enter it in the ledger."""
 
-from __future__ import annotations
-
 import math
 from copy import copy
 from typing import Any, Final

@@ -1,9 +1,9 @@
 """The batches of `PrivacyBudget.batches`: one stream for each learner, in which no batch can be passed over."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
+
+lazy from opacus.utils.batch_memory_manager import wrap_data_loader
 
 from isles.proto.errors import UsageError
 from isles.workers.learner.privacy.step_checks import StepChecks
@@ -68,8 +68,6 @@ class BatchStream:
         self._drawn_at, self._num_offers = self._checks.num_parts, 0
 
     def _split(self, part_size: int | None) -> Any:
-        from opacus.utils.batch_memory_manager import wrap_data_loader
-
         if part_size is None:
             return self._loader
         return wrap_data_loader(data_loader=self._loader, max_batch_size=part_size, optimizer=self._optimizer)

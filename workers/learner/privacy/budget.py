@@ -1,7 +1,5 @@
 """The public description of a site's privacy budget, and the checks of the Opacus objects that come with it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Sequence
 from numbers import Real
@@ -11,6 +9,9 @@ from typing import Any, Final
 from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
+lazy from opacus import PrivacyEngine, grad_sample
+lazy from opacus.optimizers import DPOptimizer, DPOptimizerFastGradientClipping, DPPerLayerOptimizer
+lazy from opacus.utils.uniform_sampler import UniformWithReplacementSampler
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.workers.learner.dataset_rows import count_repeats
@@ -131,9 +132,6 @@ def _count(argument: str, value: int) -> int:
 
 
 def _check_engine(engine: Any, loader: DataLoader[Any]) -> None:
-    from opacus import PrivacyEngine
-    from opacus.utils.uniform_sampler import UniformWithReplacementSampler
-
     if not isinstance(engine, PrivacyEngine):
         raise ConfigError(f"engine = {engine!r:.80} is invalid. Pass the PrivacyEngine that made the model private.")
     if type(engine) is not PrivacyEngine:
@@ -158,8 +156,6 @@ def _check_engine(engine: Any, loader: DataLoader[Any]) -> None:
 
 
 def _check_mode(model: nn.Module) -> None:
-    from opacus import grad_sample
-
     supported = (
         grad_sample.GradSampleModule,
         grad_sample.GradSampleModuleExpandedWeights,
@@ -175,8 +171,6 @@ def _check_mode(model: nn.Module) -> None:
 
 def private_optimizer(model: nn.Module, optimizers: Sequence[Optimizer]) -> Any:
     """Return the only optimizer. Raises ConfigError unless it trains the whole model with noise, on one device."""
-    from opacus.optimizers import DPOptimizer, DPOptimizerFastGradientClipping, DPPerLayerOptimizer
-
     optimizer: Any = optimizers[0]
     if len(optimizers) > 1 or type(optimizer) not in (
         DPOptimizer,

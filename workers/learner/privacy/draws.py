@@ -9,8 +9,6 @@ over are counted, and limited. A loop that takes several batches from an iterato
 loop may read a whole epoch without training, as an evaluation does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

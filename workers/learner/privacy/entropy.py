@@ -4,8 +4,6 @@
 them all. Its whole state is therefore replaced. The Philox generators of accelerators take 64 bits.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

@@ -4,14 +4,13 @@ In this mode Opacus clips in the `backward` of its criterion's loss, and the opt
 The learner is not given the criterion, so that method is wrapped, once and for all optimizers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any, Final
 
 from torch import Tensor
+lazy from opacus.utils.fast_gradient_clipping_utils import DPTensorFastGradientClipping
 
 from isles.proto.errors import UsageError
 from isles.workers.learner import private_names
@@ -75,8 +74,6 @@ _WATCHES: Final[dict[int, GhostClippingWatch]] = {}
 
 @cache
 def _wrap_backward() -> None:
-    from opacus.utils.fast_gradient_clipping_utils import DPTensorFastGradientClipping
-
     original = DPTensorFastGradientClipping.backward
 
     @wraps(original)

@@ -1,7 +1,5 @@
 """Hold a learner to its privacy budget: check and record each noisy step, and limit what it reports."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ A ledger may have copies, some of which miss a start of the learner. So it also 
 opening it joins the copies without dropping a step or counting one twice.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections import Counter

@@ -3,8 +3,6 @@
 Steps in such a file are missing from the default ledger. The notes let a later start without that argument find them.
 """
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import json

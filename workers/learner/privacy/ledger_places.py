@@ -4,8 +4,6 @@ No single place lasts everywhere. A checkpoint folder is emptied or replaced for
 home folder. So the default ledger has copies in both.
 """
 
-from __future__ import annotations
-
 import glob
 import re
 import socket

@@ -3,13 +3,13 @@
 The checks read shapes, bounds and the order of calls. They never read a gradient's values, which an error would reveal.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NoReturn
+
+lazy from opacus.optimizers import DPOptimizerFastGradientClipping
 
 from isles.proto.errors import UsageError
 from isles.workers.learner.privacy.draws import Draw, DrawTracker
@@ -27,8 +27,6 @@ class StepChecks:
     """
 
     def __init__(self, optimizer: Any, loader: Any) -> None:
-        from opacus.optimizers import DPOptimizerFastGradientClipping
-
         self._optimizer = optimizer
         self._draws = DrawTracker(loader.batch_sampler, loader.num_workers * (loader.prefetch_factor or 0))
         self.num_parts = 0

@@ -4,8 +4,6 @@ torch's hooks for all optimizers are installed once and stay, because changing t
 thread is taking.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from typing import Final

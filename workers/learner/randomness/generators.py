@@ -1,7 +1,5 @@
 """Give each learner its own numbers from the global generators of torch, NumPy and `random`."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

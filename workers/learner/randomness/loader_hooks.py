@@ -6,8 +6,6 @@ before each training pass. That happens in the base class of the loaders' iterat
 rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, Final

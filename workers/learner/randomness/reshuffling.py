@@ -1,7 +1,5 @@
 """Give a script's own loader another order, so that neither other learners nor a restart repeat its batches."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass

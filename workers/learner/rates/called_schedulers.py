@@ -1,7 +1,5 @@
 """Drive a torch scheduler whose length the script has not stated. Its unit follows from where the script calls it."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from statistics import median_low

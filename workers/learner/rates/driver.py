@@ -1,7 +1,5 @@
 """Set a script's learning rates from the run's progress, also after a rollback, a lowered budget or a cooldown."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence

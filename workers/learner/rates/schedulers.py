@@ -1,7 +1,5 @@
 """Drive a script's learning-rate scheduler by the run's progress instead of the learner's own steps."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import warnings

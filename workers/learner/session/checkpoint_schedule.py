@@ -1,7 +1,5 @@
 """Decide when a learner captures a checkpoint. `workers.learner.checkpoint` writes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

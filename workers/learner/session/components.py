@@ -1,7 +1,5 @@
 """The objects that make up a learner while it is in a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from isles.workers.learner.comm.queues import RequestShards

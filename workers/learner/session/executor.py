@@ -1,10 +1,7 @@
 """Execute the sync state machine's instructions on the model, in the training thread, between inner steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from types import MappingProxyType
 from typing import Any, Final
 
 import torch
@@ -81,8 +78,8 @@ class SyncExecutor:
         should_stop: Callable[[], bool],
         clock: Clock,
         log: Logger,
-        local_parameters: Mapping[str, torch.Tensor] = MappingProxyType({}),
-        averages: Mapping[str, torch.Tensor] = MappingProxyType({}),
+        local_parameters: Mapping[str, torch.Tensor] = frozendict(),
+        averages: Mapping[str, torch.Tensor] = frozendict(),
         check_model: Callable[[], None] = lambda: None,
         parts: Parts | None = None,
     ) -> None:

@@ -1,7 +1,5 @@
 """The interface between `Learner` and its two implementations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 

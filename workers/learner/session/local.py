@@ -1,7 +1,5 @@
 """The session of a learner in one process. The leader of several ranks runs the same code."""
 
-from __future__ import annotations
-
 import atexit
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Give the synchronisation code access to a model, whether it is in this process or spread over several ranks."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace

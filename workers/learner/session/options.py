@@ -1,7 +1,5 @@
 """The arguments of `Learner`, after their defaults have been read from the environment."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Lengthen a learner's steps to the pace that the broker gives its site. See `brokers.core.pacing` for the rule."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

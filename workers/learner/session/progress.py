@@ -1,7 +1,5 @@
 """Count a learner's own steps, tokens and time, and decide when to report them to the broker."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, Progress, Timing

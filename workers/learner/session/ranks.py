@@ -5,8 +5,6 @@ operations on their parts of the model. Each call ends with a copy of the leader
 reads that copy too, so all ranks take the same branches.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """What `Learner.state_dict` puts into a user's own checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """Find learners that take turns on one thread. They never wait, which would also stop the one that they wait for."""
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Notice the signals that a script handles itself, without changing its handlers. They may set its own stop flag."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Join a run: take a learner ID, connect, restore the checkpoint, and build and start the components."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

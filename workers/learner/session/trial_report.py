@@ -1,7 +1,5 @@
 """What a worker tells `isles plan` after its trial. This module loads no tensor library."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field

@@ -1,7 +1,5 @@
 """Time a round's arithmetic on a worker's GPU, for `isles plan`. The weights keep their values."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

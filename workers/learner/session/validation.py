@@ -1,7 +1,5 @@
 """Validate the global model in a worker: swap it into the learner's model, and report the result to the broker."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

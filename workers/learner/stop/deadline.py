@@ -1,7 +1,5 @@
 """End the process after SIGTERM, whatever its script does: with a loop that hangs, or a clean-up that does."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

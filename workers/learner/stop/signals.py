@@ -4,8 +4,6 @@ A signal concerns the whole process, so all learners share one handler. Each loo
 the main thread then exits. `deadline` ends a process in which that does not happen.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

@@ -1,7 +1,5 @@
 """Hear SIGTERM while the main thread is in a call that runs no Python handler, such as a collective that hangs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

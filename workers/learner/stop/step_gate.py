@@ -1,7 +1,5 @@
 """Know when a learner is between two steps, so that a stop can save it without the help of its loop."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

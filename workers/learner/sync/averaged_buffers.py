@@ -5,8 +5,6 @@ both changes gives -0.8. Learners therefore send values, and a version only move
 share the fragment and remain deltas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

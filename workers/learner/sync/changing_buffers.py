@@ -7,8 +7,6 @@ The learner compares the buffers across two steps: at its start, and after each 
     anything else         is taken whole, since only values that a learner held are known to be valid
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Collect the measurements from which the outer chooses the sync interval and the grace window. Pure."""
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from collections.abc import Sequence

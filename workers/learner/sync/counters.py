@@ -1,7 +1,5 @@
 """The step and token counters that a learner reports in heartbeats."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sized
 from contextlib import suppress

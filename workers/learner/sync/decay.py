@@ -3,13 +3,10 @@
 Decay is counted as -log of the fraction of a tensor that is left. Steps then add up, and merged work can be subtracted.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
-from types import MappingProxyType
 from typing import Annotated, Final
 
 from pydantic import Field
@@ -20,7 +17,7 @@ StepDecay = Mapping[int, float]
 """A `tensor_slot` -> the decay of that tensor."""
 Decay = Annotated[tuple[float, ...], Field(exclude_if=lambda decay: not decay)]
 """The decay of each tensor of a fragment, or of its first ones."""
-NO_DECAY: Final[StepDecay] = MappingProxyType({})
+NO_DECAY: Final[StepDecay] = frozendict()
 
 
 def tensor_slot(fragment: int, index: int, num_fragments: int) -> int:

@@ -15,8 +15,6 @@ The vector type is generic: fp32 tensors in production, exact integers in tests.
 `delta_buffers` has the in-place equivalents.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Protocol, Self

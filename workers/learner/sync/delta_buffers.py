@@ -10,8 +10,6 @@ Every interleaving gives the same consistent delta (see `delta`). A version that
 of memory: its correction overwrites the old anchor, unless that still has a reader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace

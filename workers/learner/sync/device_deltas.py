@@ -5,8 +5,6 @@ parameters, whose own anchors advance by the same additions (see `part_deltas`).
 those anchors. Buffers are small and irregular, and stay with `DeltaBuffers`.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Take the leading directions out of a delta's matrices before it is quantised. See `proto.codec.factors`."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

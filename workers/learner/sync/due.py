@@ -3,8 +3,6 @@
 The learner and the benchmarks' virtual clock both call `due_fragments`. Learners that wait first use `JointSubmission`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from math import ceil
 from typing import Final

@@ -5,8 +5,6 @@ proportional to speed, all learners take about the same time. Dynamic local upda
 fastest learner; this module uses the median, so that a new or faulty learner does not affect the others.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from isles.proto.rules.automatic import COSTLY_INTERVAL_MAX, INTERVAL_MIN, RECENT_CHOICES

@@ -1,7 +1,5 @@
 """The input events and output instructions of the sync state machine. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal

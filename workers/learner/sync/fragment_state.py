@@ -3,8 +3,6 @@
 Contribution IDs are compared whole, never by number: two incarnations of a learner may use the same number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import ceil

@@ -4,8 +4,6 @@ It takes a whole interval of steps, submits all fragments, and waits for their v
 interval short: a learner that gets its versions later than its peers would otherwise hardly train.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -7,8 +7,6 @@ gets them. Rows and columns that hardly move at all, as of unused tokens, are no
 finds those that only decay, or that the script masks or prunes later in the run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 A loop either skips such steps and reports their loss, or applies them, which shows when a delta is encoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

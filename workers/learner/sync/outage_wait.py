@@ -3,8 +3,6 @@
 `isles.proto.rules.round_plan` has the limit. Unlike a wait for a slow round, this one does not run out.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Final

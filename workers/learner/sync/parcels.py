@@ -8,8 +8,6 @@ A window travels as levels if it has whole blocks and the codec packs them, exce
 All of this runs on the host.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ A GPU with ample room holds the anchor and the residuals. Otherwise they are in 
 needs the anchor runs on a side stream, from a snapshot of the parameters. A CPU leaves the coding to the other thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The processes that hold a learner's parameters, and a contribution that they are quantising."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Only reported steps count. Nothing is extrapolated from rates, so a peer that pauses is never overestimated.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -3,8 +3,6 @@
 `isles.proto.rules.lead` has the allowed lead.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Count each worker's optimizer steps, and say what to change when they are too few. Pure."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Final

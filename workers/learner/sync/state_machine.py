@@ -11,8 +11,6 @@ applies versions and answers the sync requests of peers that wait for another fr
 while any contribution is open (see `joint_submission`). In an outage, the limit is that of `outage_wait`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import inf
@@ -95,7 +93,7 @@ class SyncStateMachine:
         is_staggered: bool = True,
         is_automatic: bool = False,
         restored: Sequence[FragmentSyncState] | None = None,
-        anchor_versions: Mapping[int, int] = MappingProxyType({}),
+        anchor_versions: Mapping[int, int] = frozendict(),
         cursor: Mapping[int, int] | None = None,
         num_steps: int = 0,
     ) -> None:

@@ -1,7 +1,5 @@
 """Check the counted weight decay against the delta that is about to be sent. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, Final

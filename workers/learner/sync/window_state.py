@@ -1,7 +1,5 @@
 """One window's live parameters, anchor and residual, on the process's device."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

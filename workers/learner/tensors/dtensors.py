@@ -1,19 +1,15 @@
 """Find the part of a tensor that this rank holds. A plain tensor is its own, only part."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 import torch
+lazy from torch.distributed.tensor import DTensor
 
 from isles.proto.errors import ManifestError
 from isles.workers.learner.private_names import local_tensor_of
-
-if TYPE_CHECKING:
-    from torch.distributed.tensor import DTensor
 
 Box = Sequence[Sequence[int]]
 """A rectangular part of a tensor: start and stop for each dimension."""

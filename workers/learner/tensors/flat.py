@@ -1,7 +1,5 @@
 """Convert between a model's tensors and flat float32 vectors, one per fragment. See `slots` for exact values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final, NamedTuple
 

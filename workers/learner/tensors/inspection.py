@@ -13,13 +13,10 @@ Non-persistent buffers are not in the manifest. A tensor that cannot be synchron
 its name and a remedy.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from types import MappingProxyType
 from typing import Final
 
 import torch
@@ -51,7 +48,7 @@ HASH_THREADS: Final = 8
 """Threads that hash frozen tensors. Each handles 0.5 to 2 GB/s, and a frozen model may have tens of GB."""
 COPIED_WORDS_MIN: Final = 1 << 22
 """Words of `buffer_bits` that even the smallest model may have: 16 MiB in each copy of the vector."""
-NO_ROLES: Final[Mapping[str, Role]] = MappingProxyType({})
+NO_ROLES: Final[Mapping[str, Role]] = frozendict()
 DECLARED_DIGEST: Final = "isles_digest"
 _Place = tuple[str, int, int, tuple[int, ...], tuple[int, ...]]
 """Device, address, element size, shape, strides."""

@@ -3,8 +3,6 @@
 A pattern is a shell-style pattern for the whole name of a tensor, or of a module that contains it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Name tensors as the plain model does, whatever wraps it or its submodules."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """Give the observers of torch's quantisation-aware training their final shapes before the first step."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -1,7 +1,5 @@
 """Take a few values of a tensor, by which to recognise it or a change of it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

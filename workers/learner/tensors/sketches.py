@@ -5,8 +5,6 @@ that was loaded in fp16, and is thus rounded twice. The other is fp32 weights th
 bits depend on its processor and threads. There, sums with random signs estimate the distance of the copies.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import struct

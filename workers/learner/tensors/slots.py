@@ -11,8 +11,6 @@ float64 tensor needs no residual. Residuals begin on the host, and `sync.part_de
 All arithmetic runs on the live tensor's device, in the order of its current stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final

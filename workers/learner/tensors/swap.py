@@ -1,7 +1,5 @@
 """Put other values into a model for a while, and bring its own back bit for bit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

@@ -4,8 +4,6 @@ The codec quantises blocks of the fragment's flat vector. A process that holds w
 by itself. Its other values are loose: they lie at the ends of a shard, or in a tensor that is split by columns.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

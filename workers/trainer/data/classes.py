@@ -3,8 +3,6 @@
 The rows decide what a stored run validates on, so changing the rules needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Choose the context that keeps the rows of a data set whole."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple

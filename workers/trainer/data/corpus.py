@@ -5,8 +5,6 @@ order and held out by a hash of their relative path, so all processes get the sa
 digest covers paths, bytes and split, which exposes differing corpora before training starts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sysconfig

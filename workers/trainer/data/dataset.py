@@ -5,8 +5,6 @@ Example:
     input_ids, labels = data.train[0]
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter
@@ -47,6 +45,8 @@ from isles.workers.trainer.data.splits import REPEATED_SHARE, Split, StoredSourc
 from isles.workers.trainer.data.storage.cache import cached, fingerprint
 from isles.workers.trainer.data.storage.preparation import Builder, write_splits
 from isles.workers.trainer.data.storage.store import Examples
+lazy from isles.workers.trainer.data import images
+lazy from isles.workers.trainer.data.streaming.dataset import open_streams
 
 PROMPT_CHARS_SHOWN: Final = 120
 """Enough of a prompt to find it in its file."""
@@ -100,8 +100,6 @@ def load_text(
         return partial(builder_class, *arguments, file_settings=others, marked=marked)
 
     if settings.streaming:
-        from isles.workers.trainer.data.streaming.dataset import open_streams
-
         return open_streams(settings, builder(each[0], {}), 2 * tokens if is_seq2seq else tokens, is_fitted=is_fitted)
     notes = [Notes() for _ in each]
     found = [find_sources(one, own, images=False) for one, own in zip(each, notes, strict=True)]
@@ -137,8 +135,6 @@ def load_images(settings: DataSettings) -> PreparedData:
     Raises:
         UsageError: If the data is missing or malformed, or has fewer than two classes.
     """
-    from isles.workers.trainer.data.images import ImageBuilder, decode_example, label_of
-
     if settings.streaming or settings.data_weights:
         raise UsageError("--streaming and --data-weights apply only to text. Leave them out for images.")
     first, *others = (source.reading() for source in settings.per_source())
@@ -148,9 +144,10 @@ def load_images(settings: DataSettings) -> PreparedData:
 
     sources = find_sources(settings, notes := Notes(), images=True)
     mark_rows(sources, settings, settings, has_labels=True)
-    entry = _prepare(settings, sources, notes, "images", partial(ImageBuilder, settings, sources.marked), label_of)
+    builder = partial(images.ImageBuilder, settings, sources.marked)
+    entry = _prepare(settings, sources, notes, "images", builder, images.label_of)
     indices = {label: index for index, label in enumerate(entry.metadata["labels"])}
-    return _open_rows(entry, partial(decode_example, indices))
+    return _open_rows(entry, partial(images.decode_example, indices))
 
 
 def load_labelled_text(
@@ -191,9 +188,9 @@ def holds_images(settings: DataSettings) -> bool:
     if settings.streaming or settings.data_weights:
         return False
     files: set[Path] = set()
-    for images in (True, False):
+    for as_images in (True, False):
         with suppress(NoFilesError):
-            files.update(find_sources(settings, Notes(), images=images).train)
+            files.update(find_sources(settings, Notes(), images=as_images).train)
     if tables := [path for path in files if format_of(path, settings.data_version).is_image_table]:
         with reading(min(tables)), min(tables).open("rb") as file:
             for batch in table_batches(min(tables), file):

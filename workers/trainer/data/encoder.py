@@ -1,7 +1,5 @@
 """Turn text into token IDs and loss masks, with a transformers tokenizer or as bytes."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -10,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+lazy from transformers import PreTrainedTokenizerFast
 
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.private_names import encode_plus_of
@@ -68,8 +67,6 @@ def _is_plain_backend(tokenizer: Any) -> bool:
     """Return whether calling a tokenizer only calls its Rust backend. Some subclasses add rules of their own."""
     if not hasattr(tokenizer, "backend_tokenizer") or hasattr(tokenizer, "_switch_to_input_mode"):
         return False
-    from transformers import PreTrainedTokenizerFast
-
     own, plain = ((kind.__call__, encode_plus_of(kind)) for kind in (type(tokenizer), PreTrainedTokenizerFast))
     return own == plain
 

@@ -4,8 +4,6 @@ Each row has the keys of its prefixes, from its first question to the whole row.
 rows share, so a common greeting or worked example does not make all chats one group.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Find and download the files of a Hub dataset, and read the splits that a dataset card declares."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable
@@ -10,6 +8,10 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Final
+
+lazy from datasets import load_dataset_builder
+lazy from huggingface_hub import HfApi, RepoFile, hf_hub_download, try_to_load_from_cache
+lazy from huggingface_hub.errors import RevisionResolutionError
 
 from isles.proto.errors import IslesError, OfflineError, UnreachableError, UsageError
 from isles.workers.trainer.data.hub_retry import download_error, is_cut_off, is_offline, temporary_error, with_retries
@@ -52,9 +54,6 @@ class HubDataset:
 
     def _resolve(self, revision: str | None) -> str:
         """Return a revision's commit. While the Hub is unavailable, that of the last lookup is used."""
-        from huggingface_hub import HfApi
-        from huggingface_hub.errors import RevisionResolutionError
-
         resolve = partial(HfApi().resolve_revision, self.repo, repo_type="dataset", revision=revision)
         try:
             HfApi().dataset_info(self.repo, revision=revision, timeout=LOOKUP_SECONDS)  # `resolve` has no timeout
@@ -77,7 +76,6 @@ class HubDataset:
 
     def files(self) -> dict[str, tuple[int, str]]:
         """Return the size and content hash of every file in the repository."""
-        from huggingface_hub import HfApi, RepoFile
 
         def fetch() -> dict[str, tuple[int, str]]:
             tree = HfApi().list_repo_tree(self.repo, recursive=True, revision=self.commit, repo_type="dataset")
@@ -89,8 +87,6 @@ class HubDataset:
 
     def missing_bytes(self, files: list[str]) -> int:
         """Return the size of the files that are not in the Hub cache yet, or 0 if the Hub does not tell."""
-        from huggingface_hub import try_to_load_from_cache
-
         find = partial(try_to_load_from_cache, self.repo, repo_type="dataset", revision=self.commit)
         missing = [file for file in files if not isinstance(find(file), str)]
         with suppress(UsageError):
@@ -100,7 +96,6 @@ class HubDataset:
 
     def download(self, files: list[str]) -> list[Path]:
         """Download the files that are not in the Hub cache yet, and return all local paths."""
-        from huggingface_hub import hf_hub_download
 
         def fetch(file: str) -> Path:
             call = partial(hf_hub_download, self.repo, file, repo_type="dataset", revision=self.commit)
@@ -133,10 +128,9 @@ def card_splits(folder: Path, config: str, files: list[Path], notes: Notes) -> d
 
 
 def _splits(name: str, config: str, revision: str | None, root: str, streamed: str = "") -> dict[str, list[str]]:
-    from datasets import load_dataset_builder
-
+    load = partial(load_dataset_builder, name, config or None, revision=revision)
     splits = _ask(
-        lambda: dict(load_dataset_builder(name, config or None, revision=revision).config.data_files),
+        lambda: dict(load().config.data_files),
         f"Cannot list the files of {name}",
         f"If it has several configs, choose one with {name}:CONFIG.",
         streamed=streamed,

@@ -3,8 +3,6 @@
 huggingface_hub retries some requests of a download, but not the lookups before it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -14,8 +12,13 @@ from socket import gaierror
 from time import sleep, time
 from typing import Any, Final
 
+lazy from huggingface_hub import constants
+lazy from huggingface_hub.errors import HfHubHTTPError, OfflineModeIsEnabled, RepositoryNotFoundError
+lazy from huggingface_hub.utils import parse_ratelimit_headers  # type: ignore[attr-defined]
+
 from isles.proto.errors import IslesError, UnreachableError, UsageError
 from isles.workers.trainer.data.streaming.retry import START_SECONDS, TemporaryError, repeat, retrying
+lazy from isles.workers.learner.private_names import httpx
 
 BACKOFF_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
 """Delay before each retry, unless the Hub asks for a longer one."""
@@ -59,8 +62,6 @@ def download_error(error: Exception, failure: str) -> IslesError:
 
     Outages cannot be listed instead, because hf_xet raises the same bare error for every answer of its storage.
     """
-    from huggingface_hub import constants
-
     for cause in () if is_offline(error) else _causes(error):
         for number in DISK_ERRORS:
             if getattr(cause, "errno", None) == number or f"(os error {number})" in str(cause):  # as Rust writes it
@@ -75,8 +76,6 @@ def download_error(error: Exception, failure: str) -> IslesError:
 
 def _check_token(error: BaseException, failure: str) -> None:
     """Raise UsageError if the Hub refuses the token. Callers explain a repository that is missing or gated."""
-    from huggingface_hub.errors import RepositoryNotFoundError
-
     answer = _http_error(error)
     if answer is None or isinstance(answer, RepositoryNotFoundError):
         return
@@ -90,25 +89,17 @@ def _check_token(error: BaseException, failure: str) -> None:
 
 
 def _http_error(error: BaseException) -> Any:
-    from huggingface_hub.errors import HfHubHTTPError
-
     return next((cause for cause in _causes(error) if isinstance(cause, HfHubHTTPError)), None)
 
 
 def _is_from_hub(response: Any) -> bool:
     """Tell the Hub's own refusal, which gives a reason, from that of a proxy or of an expired download link."""
-    from huggingface_hub import constants
-
     has_reason = "X-Error-Message" in response.headers or "X-Error-Code" in response.headers
     return str(response.url).startswith(constants.ENDPOINT) and (has_reason or response.status_code == 401)
 
 
 def temporary_error(error: BaseException) -> tuple[str, float] | None:
     """Return what the Hub did and the seconds that it asks to wait, or None if a retry would not help."""
-    from huggingface_hub.errors import HfHubHTTPError
-
-    from isles.workers.learner.private_names import httpx
-
     for cause in _causes(error):
         if isinstance(cause, HfHubHTTPError | httpx.HTTPStatusError):
             status = cause.response.status_code
@@ -121,17 +112,11 @@ def temporary_error(error: BaseException) -> tuple[str, float] | None:
 
 def is_offline(error: BaseException) -> bool:
     """Return whether the Hub could not be reached at all, or HF_HUB_OFFLINE forbids trying."""
-    from huggingface_hub.errors import OfflineModeIsEnabled
-
-    from isles.workers.learner.private_names import httpx
-
     return any(isinstance(cause, httpx.TransportError | OfflineModeIsEnabled) for cause in _causes(error))
 
 
 def is_cut_off(error: BaseException) -> bool:
     """Return whether a connection to the Hub failed or was blocked on the way, so that a later one may succeed."""
-    from isles.workers.learner.private_names import httpx
-
     if (answer := _http_error(error)) is not None and answer.response.status_code == 403:
         return not _is_from_hub(answer.response)
     return any(isinstance(cause, httpx.TransportError) for cause in _causes(error))
@@ -156,8 +141,6 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def asked_seconds(headers: Mapping[str, str]) -> float:
     """Read `Retry-After`, which is seconds or a date, or else the Hub's own `RateLimit` header."""
-    from huggingface_hub.utils import parse_ratelimit_headers  # type: ignore[attr-defined]
-
     value = headers.get("Retry-After", "").strip()
     if value.isdecimal():
         return float(value)

@@ -3,8 +3,6 @@
 An example is stored as its class name, a zero byte and the unchanged image file.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import warnings

@@ -1,7 +1,5 @@
 """Turn records with a text, or a pair of texts, and a label into the examples of a classifier."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 A fast tokenizer releases the GIL, so threads suffice: no process is started, and none can be left behind.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Divide the files of a source by the column that marks the splits of their rows."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Generator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Collect what was skipped or changed while reading data, as one warning per cause."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import groupby

@@ -3,8 +3,6 @@
 The constants decide the examples of a stored run, so changing one needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final

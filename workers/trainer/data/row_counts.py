@@ -1,7 +1,5 @@
 """Count the rows of one split of a source, to judge whether too many are cut or lost."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any, Final

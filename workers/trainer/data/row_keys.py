@@ -1,7 +1,5 @@
 """Identify rows by their content, and order them by it. A change to either needs a new `data_version`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from itertools import accumulate

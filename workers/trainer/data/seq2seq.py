@@ -1,7 +1,5 @@
 """Build the examples of an encoder-decoder model. Each is stored as its untrained prompt and its trained completion."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Settings that select and interpret training data. Part of the `task` section; imports no tensor library."""
 
-from __future__ import annotations
-
 import codecs
 import math
 import re

@@ -1,7 +1,5 @@
 """Give a site with private data the run's layout and column flags, wherever its own files have such columns."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import islice, product

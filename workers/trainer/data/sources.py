@@ -1,7 +1,5 @@
 """Resolve `--data` and `--eval-data` to lists of training and validation files."""
 
-from __future__ import annotations
-
 import glob
 import json
 import os

@@ -3,8 +3,6 @@
 These rules decide which rows a stored run trains on, so changing them needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 These rules decide which files a stored run trains on, so changing them needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Final

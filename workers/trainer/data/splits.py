@@ -3,8 +3,6 @@
 The rules decide what a stored run validates on, so changing them needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Read `--data` as records with any columns, for tasks that interpret the columns themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final

@@ -3,8 +3,6 @@
 An example is stored as int32 token IDs, with the bits inverted where a token is not trained on.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Checks that the tokens of an example pass in every task."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Sequence
 from typing import Any, Final

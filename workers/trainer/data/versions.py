@@ -3,8 +3,6 @@
 Never change the number of a released rule. File formats have theirs in `formats.table`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Read the config of a peft adapter, and refuse the kinds that are not plain LoRA. Loads no tensor library."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

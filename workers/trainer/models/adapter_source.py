@@ -1,7 +1,5 @@
 """A LoRA adapter as `--model`: its base model, with the adapter's options, weights and tokenizer."""
 
-from __future__ import annotations
-
 import copy
 import json
 from functools import cached_property

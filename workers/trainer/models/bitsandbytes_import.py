@@ -4,8 +4,6 @@ On a CPU with AVX-512 BF16, its import downloads and loads an inference kernel, 
 no timeout, so a worker with only local files would hang behind a firewall that drops packets.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from importlib.util import find_spec
@@ -25,7 +23,7 @@ def import_bitsandbytes() -> None:
     was_disabled, logger.disabled = logger.disabled, True
     sys.modules[DOWNLOADER] = None  # type: ignore[assignment]  # makes its import fail
     try:
-        import bitsandbytes  # noqa: F401
+        import bitsandbytes  # noqa: F401, PLC0415
     finally:
         logger.disabled = was_disabled
         del sys.modules[DOWNLOADER]

@@ -1,7 +1,5 @@
 """Split a model into blocks, such as transformer layers, of which a device needs only one at a time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 

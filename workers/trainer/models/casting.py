@@ -5,8 +5,6 @@ weights are therefore cast while that layer runs: to the autocast type, or to fp
 of an fp32 copy of the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial

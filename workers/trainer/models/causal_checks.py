@@ -1,7 +1,5 @@
 """Check with a few tokens that a model can be trained to predict the next token. Its loss would fall either way."""
 
-from __future__ import annotations
-
 from traceback import walk_tb
 from typing import Any, Final
 

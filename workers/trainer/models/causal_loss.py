@@ -5,8 +5,6 @@ at a time, with the decoder replaced by its earlier output. Soft-capping, logit 
 from the model's own code. `probe` checks on the loaded model that this, and packing, give the model's own results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -22,6 +20,7 @@ from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.learner.devices.uploads import upload
 from isles.workers.trainer.models.casting import HALF_DTYPES, compute_dtype, recast_in_backward
 from isles.workers.trainer.models.packing import LENGTHS_ARGUMENT, enable_packed_attention, known_layout
+lazy from isles.workers.trainer.models.structure import reports_routes
 
 IGNORE_INDEX: Final = -100
 """The label of a token that is not trained; torch's cross-entropy skips it."""
@@ -253,10 +252,6 @@ def probing(model: Any) -> Iterator[None]:
 
 def router_weight(model: Any) -> float:
     """Return the coefficient of the load-balancing loss; 0 for a model without one."""
-    from isles.workers.trainer.models.structure import (
-        reports_routes,  # loads transformers, which the built-in GPT may lack
-    )
-
     weight = stated_router_weight(model.config)
     return weight if weight and reports_routes(model) else 0.0
 

@@ -1,12 +1,11 @@
 """Wrap a model with an existing LoRA adapter, so that it trains further."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 
 import torch
 from torch import Tensor
+lazy import peft
 
 from isles.proto.errors import UsageError
 from isles.workers.trainer.models.adapter_files import MERGE_FIRST, TAKEN_OVER
@@ -50,8 +49,6 @@ def continue_lora(
 
 def _load(wrapped: Any, adapter: Adapter, base: str, heads: list[str], *, has_new_classes: bool) -> None:
     """Load the weights. peft alone would skip those that it cannot place, and leave the missing ones untrained."""
-    import peft
-
     prefixes = tuple(f"base_model.model.{head}." for head in heads)
     initial = peft.get_peft_model_state_dict(wrapped, save_embedding_layers=False)
     tensors = _without_base_weights(wrapped, adapter)

@@ -5,8 +5,6 @@ Each block of values has one scale, and blocks run on from one row into the next
 block size. Read as a single row, the same matrix comes out right.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from itertools import product

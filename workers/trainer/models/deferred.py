@@ -8,8 +8,6 @@ A random operation also runs once while it is logged, on a temporary tensor, sin
 values are therefore bit-equal to those of an ordinary build, whichever process computes them.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ peft adds each adapter to its whole stack in every forward pass. That keeps a se
 backward pass, and in 16 bits it rounds small updates away. The parameters and the saved adapter remain peft's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache, partial
 from typing import Any, Final
@@ -18,6 +16,8 @@ from torch.utils.checkpoint import checkpoint
 from isles.workers.learner import private_names
 from isles.workers.learner.private_names import is_fake, tree_map_only
 from isles.workers.trainer.models.casting import compute_dtype
+lazy from isles.workers.learner.private_names import ParamWrapper, get_delta_factors, grouped_mm_experts_forward
+lazy from isles.workers.trainer.models.structure import expert_stacks
 
 FACTORS: Final = "isles_factors"
 """An attribute of a stack while its experts run: (left, right, scale), whose product is the update."""
@@ -32,10 +32,6 @@ grouped product as a wait and a kernel for each expert."""
 
 def autocast_experts(model: nn.Module) -> None:
     """Make fp32 stacks of experts follow autocast, which does not cover grouped products."""
-    from isles.workers.trainer.models.structure import (
-        expert_stacks,  # loads transformers, which the built-in GPT may lack
-    )
-
     for module in model.modules():
         for stack in expert_stacks(module).values():
             if stack.dtype == torch.float32 and not any(size % ALIGNMENT for size in stack.shape[1:]):
@@ -45,8 +41,6 @@ def autocast_experts(model: nn.Module) -> None:
 
 def keep_expert_adapters_apart(model: nn.Module) -> None:
     """Replace the forward pass of each peft wrapper around stacked experts."""
-    from isles.workers.learner.private_names import ParamWrapper
-
     uncompiled = torch.compiler.disable(_forward)  # type: ignore[no-untyped-call]
     wrappers = [one for one in model.modules() if isinstance(one, ParamWrapper) and one.get_param().dim() == 3]
     for outermost in set(wrappers) - {one.base_layer for one in wrappers}:
@@ -61,8 +55,6 @@ def extend_grouped_products() -> None:
 
 
 def _forward(wrappers: list[Any], *inputs: Any, **options: Any) -> Any:
-    from isles.workers.learner.private_names import get_delta_factors, grouped_mm_experts_forward
-
     experts = wrappers[0].get_base_layer()
     if getattr(getattr(experts, "config", None), "_experts_implementation", None) not in ("auto", "grouped_mm"):
         factors = {one.parameter_name: get_delta_factors(one, one.active_adapters[0]) for one in wrappers}

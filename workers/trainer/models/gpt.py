@@ -10,8 +10,6 @@ to synchronise them, but no quality. The embedding and the output map are separa
 parameters, which is little when the vocabulary is the 256 bytes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tell the heads of a transformers model from its body."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

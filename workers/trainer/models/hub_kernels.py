@@ -1,7 +1,5 @@
 """GPU kernels from the Hugging Face Hub. They are downloaded code, so they run only under `--use-kernels`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NoReturn
@@ -40,7 +38,7 @@ def use_hub_kernels(model: nn.Module, device: torch.device, *, is_compiled: bool
         ConfigError: If the kernels cannot be downloaded or loaded.
     """
     try:
-        from kernels import Mode, get_kernelized_layers, kernelize, use_kernel_mapping
+        from kernels import Mode, get_kernelized_layers, kernelize, use_kernel_mapping  # noqa: PLC0415
 
         with use_kernel_mapping(private_names.hub_kernel_mapping(), inherit_mapping=False):
             kernelize(model, mode=Mode.TRAINING | Mode.TORCH_COMPILE if is_compiled else Mode.TRAINING, device=device)

@@ -1,7 +1,5 @@
 """Check that preparing a model for training leaves its loaded tensors as they were."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from itertools import chain

@@ -1,7 +1,5 @@
 """Wrap a transformers model with LoRA adapters, using peft."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections import Counter, defaultdict
@@ -11,6 +9,7 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
+lazy import peft
 
 from isles.proto.errors import ConfigError
 from isles.workers.learner import private_names
@@ -70,17 +69,15 @@ def wrap_with_lora(
     and modules fp32 too.
     """
     import_bitsandbytes()
-    import peft
-
     heads = classifier_heads(model, source)
     # peft refuses dropout for the whole model if it has stacked experts, which cannot have any.
     wanted_dropout = options["lora_dropout"]
     dropout = 0.0 if options.get("target_parameters") else wanted_dropout
     model.name_or_path = str(source.folder) if source.is_local else source.name  # the adapter refers to it
+    config = peft.LoraConfig(**{**options, "lora_dropout": dropout})
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="fan_in_fan_out")  # peft corrects it for GPT-2's layers
         warnings.filterwarnings("ignore", message="Unsupported layer type")  # of stacked experts, which it does wrap
-        config = peft.LoraConfig(**{**options, "lora_dropout": dropout})
         wrapped = peft.get_peft_model(model, config, revision=source.revision or None)
     if keeps_apart:
         is_converted = config.target_parameters and not options.get("target_parameters")  # from separate experts
@@ -108,8 +105,6 @@ def save_adapter(wrapped: Any, folder: Path) -> None:
 
     Options that it does not use are left out, because older releases of peft refuse any that they do not know.
     """
-    import peft
-
     wrapped.save_pretrained(folder, save_embedding_layers=False)
     (folder / "README.md").unlink(missing_ok=True)  # peft's card is empty, and may name a local path
     path = folder / "adapter_config.json"

@@ -1,7 +1,5 @@
 """Choose the layers and stacked experts of a language model that get LoRA adapters, and name them for peft."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Find out that a model's activations exceed the range of fp16."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 

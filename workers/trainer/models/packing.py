@@ -5,8 +5,6 @@ causal kernels. Here each example attends on its own, without a mask unless it n
 back from the device to build its mask is known on the host, so a forward pass never waits for the device.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Find, download, identify and load a transformers model from the Hugging Face Hub or a local folder."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

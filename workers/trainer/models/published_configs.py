@@ -4,8 +4,6 @@
 its tokenizer files and silently misread its config, such as `rope_theta`.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Complete an exported model with what its published folder has and `save_pretrained` does not write."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

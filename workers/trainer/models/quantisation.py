@@ -1,7 +1,5 @@
 """QLoRA through bitsandbytes: keep the frozen linear layers of a transformers model in 4 bits."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -12,6 +10,9 @@ import torch
 import transformers
 from torch import Tensor, nn
 from torch.nn import functional
+lazy from bitsandbytes import functional as kernels
+lazy from bitsandbytes.functional import dequantize_4bit
+lazy from transformers.pytorch_utils import Conv1D
 
 from isles.proto.rules.sizing import bytes_text
 from isles.proto.runtime.digests import digest_of
@@ -20,6 +21,7 @@ from isles.workers.learner.tensors.inspection import declare_digest
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
 from isles.workers.trainer.models.casting import compute_dtype
 from isles.workers.trainer.models.cpu_dequantisation import correct_cpu_dequantisation
+lazy from isles.workers.learner.private_names import modules_to_not_convert, should_convert_module
 
 FORMAT: Final = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True}
 """The format of the QLoRA paper. Stored runs depend on it."""
@@ -73,8 +75,6 @@ def quantising_on(device: torch.device) -> Iterator[None]:
     """While a model is loaded into host memory, quantise each tensor on `device`. A CPU takes minutes for 8B."""
     require_extra("bitsandbytes", "--load-in-4bit")
     import_bitsandbytes()
-    from bitsandbytes import functional as kernels
-
     quantise = kernels.quantize_4bit
 
     def quantise_there(values: Tensor, *inputs: Any, **options: Any) -> tuple[Tensor, Any]:
@@ -114,14 +114,11 @@ def describe_quantised(model: nn.Module) -> str:
 
 def dequantise(model: Any) -> None:
     """Replace the 4-bit layers of a transformers model, also inside adapters, by the weights that they stand for."""
-    from bitsandbytes.functional import dequantize_4bit
-    from transformers.pytorch_utils import Conv1D
-
     dtype = model.config.dtype
     for name, layer in _quantised_layers(model).items():
         values = dequantize_4bit(layer.weight.data, layer.weight.quant_state).to(dtype)
+        is_transposed = getattr(layer, "source_cls", None) is Conv1D  # GPT-2's linear layer
         with torch.device("meta"):
-            is_transposed = getattr(layer, "source_cls", None) is Conv1D  # GPT-2's linear layer
             plain = Conv1D(*values.shape) if is_transposed else nn.Linear(layer.in_features, layer.out_features)
         plain.weight = nn.Parameter(values.T.contiguous() if is_transposed else values, requires_grad=False)
         plain.bias = layer.bias
@@ -150,10 +147,6 @@ def _quantised_layers(model: nn.Module) -> dict[str, Any]:
 
 def use_stand_ins(model: Any, config: Any) -> None:
     """Replace the layers of a model on the meta device that transformers would load in 4 bits."""
-    from transformers.pytorch_utils import Conv1D
-
-    from isles.workers.learner.private_names import modules_to_not_convert, should_convert_module
-
     skipped = modules_to_not_convert(model, _unpacked_layers(config), getattr(model, "_keep_in_fp32_modules", None))
     for name, layer in list(model.named_modules()):
         if type(layer) in (nn.Linear, Conv1D) and should_convert_module(name, skipped):

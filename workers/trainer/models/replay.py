@@ -4,8 +4,6 @@ A replay runs only the operations that the tensor depends on, in their original 
 states, so its result is bit-equal to that of running the program.
 """
 
-from __future__ import annotations
-
 import itertools
 import mmap
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ distance to the next one. Rounding to the nearest value would restore the checkp
 down with the probabilities that keep the mean, so the changes survive in the sums of a matrix product.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 import zlib
@@ -16,6 +14,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 from torch import Tensor, nn
+lazy from peft.tuners.lora import LoraLayer
 
 from isles.proto.errors import UsageError
 from isles.workers.trainer.models.heads import output_embeddings, tied_parameters
@@ -79,8 +78,6 @@ def merge_adapters(wrapped: Any, dtype: torch.dtype) -> Any:
 
     Only one layer at a time is held in fp32.
     """
-    from peft.tuners.lora import LoraLayer
-
     uses = Counter(parameter for _, parameter in wrapped.named_parameters(remove_duplicate=False))
     for path, layer in wrapped.named_modules():
         if isinstance(layer, LoraLayer):

@@ -1,7 +1,5 @@
 """Tell the parts of a transformers language model apart by their structure: towers, experts, routers and mixers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

@@ -3,8 +3,6 @@
 Such tokens have almost equal or random rows, so no adapter inside the model can read or predict them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial
@@ -15,6 +13,8 @@ import torch
 from safetensors import safe_open
 from torch import Tensor, nn
 from torch.nn import functional
+
+lazy from isles.workers.learner.private_names import TrainableTokensLayer
 
 DISTANCE_MAX: Final = 0.1
 """A row is untrained if another is this close, relative to the median distance from the mean row. The chat tokens of
@@ -92,8 +92,6 @@ def can_train_rows(table: nn.Module | None) -> bool:
 
 def keep_rows_apart(model: nn.Module) -> None:
     """Replace peft's forward pass for trained rows, which copies the whole table and computes a gradient for it."""
-    from isles.workers.learner.private_names import TrainableTokensLayer
-
     for wrapper in model.modules():
         if isinstance(layer := dict(wrapper.named_children()).get("token_adapter"), TrainableTokensLayer):
             wrapper.out_features = layer.out_features  # some models ask their head

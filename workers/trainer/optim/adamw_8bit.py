@@ -1,7 +1,5 @@
 """AdamW with 8-bit state, from bitsandbytes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bitsandbytes.optim import AdamW8bit

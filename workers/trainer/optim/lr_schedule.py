@@ -4,8 +4,6 @@ Progress counts the work of all learners. A learner that joins late or restarts 
 others and repeats no warm-up.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Muon (Jordan et al., 2024) steps along the momentum with its singular values mov
 size of AdamW's (Liu et al., 2025), so that both use one learning rate and one weight decay.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator

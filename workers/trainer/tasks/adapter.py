@@ -1,7 +1,5 @@
 """Give any object that has the members of a task the interface of `BaseTask`. Imports no tensor library."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from isles.workers.trainer.tasks.base import MEMBERS, REQUIRED, BaseTask, defines

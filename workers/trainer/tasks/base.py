@@ -4,27 +4,24 @@
 the command line fast.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Protocol
+lazy from pathlib import Path
+
+lazy import torch
+lazy from torch import Tensor, nn
+lazy from torch.optim import Optimizer
 
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
 from isles.workers.learner import task_names
+lazy from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
 if TYPE_CHECKING:
     from builtins import property as default
-    from pathlib import Path
-
-    import torch
-    from torch import Tensor, nn
-    from torch.optim import Optimizer
-
-    from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 else:
 
     class default(cached_property):  # noqa: N801 - a decorator

@@ -1,7 +1,5 @@
 """Next-token prediction with a transformers language model, or with the text half of a multimodal one."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Lay out micro-batches for a transformers causal language model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
@@ -17,6 +15,7 @@ from isles.workers.trainer.models.expert_adapters import extend_grouped_products
 from isles.workers.trainer.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
 from isles.workers.trainer.tasks.configured import Batch, select_rows
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, group_by_length, pack
+lazy from isles.workers.learner.private_names import ALL_ATTENTION_FUNCTIONS
 
 
 class _HiddenLengths:
@@ -29,8 +28,6 @@ class _HiddenLengths:
 @cache
 def leave_packed_attention_uncompiled() -> None:
     """It calls a fused kernel for each example of a row, so compiled code would depend on their number and lengths."""
-    from isles.workers.learner.private_names import ALL_ATTENTION_FUNCTIONS
-
     enable_packed_attention()
     attend = ALL_ATTENTION_FUNCTIONS["sdpa"]
 

@@ -1,7 +1,5 @@
 """What the classifiers of images and of text share: the run's classes, and one token for each example."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from typing import Any, Final

@@ -1,13 +1,11 @@
 """Base classes for tasks that take their optimizer, schedule and data from `TaskSettings`."""
 
-from __future__ import annotations
-
 import gc
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgpack
 import torch
@@ -35,9 +33,9 @@ from isles.workers.trainer.tasks.base import BaseTask, Batches
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import recorded
-
-if TYPE_CHECKING:
-    from isles.workers.trainer.data.dataset import PreparedData
+lazy from isles.workers.trainer.data.dataset import PreparedData
+lazy from isles.workers.trainer.data.text import TOKEN_TYPE
+lazy from isles.workers.trainer.optim.adamw_8bit import AdamW8bitWithEmbeddings
 
 VALIDATION_LIMIT: Final = MicroBatchLimit(tokens=4096)
 """Enough tokens per forward pass for full speed, and few enough to fit beside a worker."""
@@ -91,8 +89,6 @@ class ConfiguredTask(BaseTask):
         if settings.optimizer == "adamw_8bit":
             require_extra("bitsandbytes", "--optimizer adamw_8bit")
             import_bitsandbytes()
-            from isles.workers.trainer.optim.adamw_8bit import AdamW8bitWithEmbeddings
-
             optimizer: Optimizer = AdamW8bitWithEmbeddings(model, groups, lr=settings.learning_rate, betas=betas)
             return optimizer
         return AdamW(groups, lr=settings.learning_rate, betas=betas, fused=True)
@@ -330,8 +326,6 @@ class TextTask(DataTask):
     def example_tokens_max(self) -> int:
         if not self._settings.data:
             return self._settings.context
-        from isles.workers.trainer.data.text import TOKEN_TYPE
-
         return self.data.train.longest_bytes // TOKEN_TYPE.itemsize
 
     def split(self, model: nn.Module, batch: Batch, limit: MicroBatchLimit) -> list[WeightedBatch]:

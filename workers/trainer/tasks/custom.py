@@ -1,7 +1,5 @@
 """Defaults for a custom task that supplies only a model, data and a loss."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import replace

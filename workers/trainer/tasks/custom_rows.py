@@ -3,8 +3,6 @@
 A data set may be large, slow or random, so reading it is bounded, and examples that cannot be compared are left alone.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

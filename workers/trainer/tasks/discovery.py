@@ -1,7 +1,5 @@
 """Find and load tasks by name. `check_task` validates a name without running the task's code."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import sys
@@ -25,6 +23,10 @@ from isles.workers.trainer.tasks.base import (
     is_task_name,
 )
 from isles.workers.trainer.tasks.hf_versions import check_hf_versions
+lazy from isles.workers.trainer.tasks.custom import CustomTask
+lazy from isles.workers.trainer.tasks.fixed_draws import fixed_draws
+lazy from isles.workers.trainer.tasks.gpt import make_gpt_task
+lazy from isles.workers.trainer.tasks.pretrained import make_pretrained_task
 
 
 def check_task(name: str) -> None:
@@ -124,18 +126,12 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> BaseTa
         UsageError: the user's module cannot be imported, or its function does not return a task.
     """
     if name == BUILT_IN:
-        from isles.workers.trainer.tasks.gpt import make_gpt_task
-
         return make_gpt_task(settings or {})
     if name == PRETRAINED:
         check_hf_versions()
-        from isles.workers.trainer.tasks.pretrained import make_pretrained_task
-
         return make_pretrained_task(settings or {})
     if not is_task_name(name):
         raise ConfigError(f"task = {name!r} is not a valid task name. Use `{BUILT_IN}` or `module:function`.")
-    from isles.workers.trainer.tasks.fixed_draws import fixed_draws
-
     with fixed_draws():
         return _completed(name, _call(name, settings or {}), settings or {})
 
@@ -150,8 +146,6 @@ def _completed(name: str, task: object, settings: Mapping[str, Scalar]) -> BaseT
             f"task {name} returned an object of type {type(task).__name__} that is not a task: it has no "
             f"{', '.join(missing)}. Define build_model(seed), loss(model, batch), and dataset or batches(shards, seed)."
         )
-    from isles.workers.trainer.tasks.custom import CustomTask
-
     return CustomTask(task, settings)
 
 

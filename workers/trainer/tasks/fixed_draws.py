@@ -1,7 +1,5 @@
 """Build a custom task with the same random numbers in every process, so that a split without a seed is the same."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

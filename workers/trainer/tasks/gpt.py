@@ -1,12 +1,10 @@
 """The built-in task: trains `isles.workers.trainer.models.gpt` on bytes."""
 
-from __future__ import annotations
-
 from codecs import getincrementaldecoder
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -22,9 +20,7 @@ from isles.workers.trainer.tasks.configured import Batch, MicroBatchTask, TextTa
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, row_ranges
 from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
 from isles.workers.trainer.tasks.sharing import MODEL_ONLY, SITES_FIT_CONTEXT, recorded
-
-if TYPE_CHECKING:
-    from isles.workers.trainer.data.dataset import PreparedData
+lazy from isles.workers.trainer.data.dataset import PreparedData, load_text
 
 VALIDATION_BATCH: Final = 32
 """Rows per forward pass of a validation: enough for full speed, few enough for small memories."""
@@ -71,8 +67,6 @@ class GPTDataTask(_GPTModel, TextTask):
         self.data_context = Context.of(tokens) if accepts_cut else Context.default(settings, tokens, limit)
 
     def _load_data(self) -> PreparedData:
-        from isles.workers.trainer.data.dataset import load_text
-
         def load(context: Context) -> PreparedData:
             tokens = context.tokens + 1  # the last byte is only a target
             return load_text(self._settings, None, Context(tokens, tokens, context.is_fitted), vocab_size=VOCABULARY)

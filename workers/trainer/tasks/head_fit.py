@@ -1,7 +1,5 @@
 """Decide whether the trained head of a classifier fits the labels of the data. Imports no tensor library."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,10 +1,11 @@
 """Check that the Hugging Face libraries are new enough for `--model`. The callbacks also work with older ones."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, requires, version
 from importlib.util import find_spec
+
+lazy from packaging.requirements import Requirement
+lazy from packaging.version import Version
 
 from isles.proto.errors import UsageError
 from isles.proto.runtime.extras import install_text
@@ -14,9 +15,6 @@ def check_hf_versions() -> None:
     """Raise UsageError if an installed library is older than the `hf` extra allows. Imports none of them."""
     if find_spec("packaging") is None:  # then transformers is missing too, which is reported when it is imported
         return
-    from packaging.requirements import Requirement
-    from packaging.version import Version
-
     outdated = []
     for one in map(Requirement, requires("isles") or ()):
         is_in_extra = one.marker is not None and one.marker.evaluate({"extra": "hf"})

@@ -1,7 +1,5 @@
 """Image classification with a transformers model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Loading a task imports torch and may run the user's code, so the launcher asks `
 is a member of `BaseTask`.
 """
 
-from __future__ import annotations
-
 import glob
 import importlib.util
 import os
@@ -19,6 +17,8 @@ from isles.proto.run.record import Scalar
 from isles.workers.trainer.models.adapter_files import ADAPTER_FILES
 from isles.workers.trainer.tasks.base import BUILT_IN, EXPORTS_FOLDER, PRETRAINED
 from isles.workers.trainer.tasks.hf_versions import check_hf_versions
+lazy from isles.workers.trainer.data.corpus import library_paths, standard_library
+lazy from isles.workers.trainer.models.pretrained import COMPANION_FILES, CONFIG_FILES, WEIGHT_FILES
 
 
 class TaskKind:
@@ -132,8 +132,6 @@ class _Pretrained(_BuiltIn):
         """Leave out the rest of a model's folder, which may hold other checkpoints and private notes."""
         if setting not in ("model", "base_model") or not os.path.isdir(source):
             return super().local_files(setting, source, settings)
-        from isles.workers.trainer.models.pretrained import COMPANION_FILES, CONFIG_FILES, WEIGHT_FILES
-
         names = [*CONFIG_FILES, *COMPANION_FILES, *ADAPTER_FILES]
         if not settings["from_scratch"]:
             names += WEIGHT_FILES
@@ -163,8 +161,6 @@ def _bitsandbytes() -> list[str]:
 @cache
 def _default_corpus() -> tuple[str, list[str]]:
     """Return the folder and files of this Python's standard library, since a host's own would have another digest."""
-    from isles.workers.trainer.data.corpus import library_paths, standard_library
-
     root = standard_library()
     files = (root / name for name in library_paths(root))
     return str(root), [glob.escape(str(path)) for path in files if path.is_file() and path.stat().st_size]

@@ -1,7 +1,5 @@
 """Divide a batch into micro-batches that fit a limit and compute little padding. Pure: works on lengths only."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass

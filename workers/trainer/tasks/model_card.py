@@ -1,7 +1,5 @@
 """The README.md of an exported model. It is made from the run record, which holds no local path and no URL."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The table of the kinds of model that `--model` trains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final

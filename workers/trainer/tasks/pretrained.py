@@ -1,7 +1,5 @@
 """The task behind `--model`: a transformers language model or classifier, trained fully or with LoRA."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Base class of the `--model` tasks: load, wrap and save a transformers model."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Its weights are values of the 4-bit grid, plus an update that is smaller than th
 the base model back. The same holds for a model that was fine-tuned from it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from isles.proto.errors import ConfigError

@@ -1,7 +1,5 @@
 """Write the completion of a prompt with an encoder-decoder model, such as T5 or BART."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The `task` settings of the built-in tasks. No tensor library is loaded."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Literal, Self
 

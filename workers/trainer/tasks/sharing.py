@@ -4,8 +4,6 @@ The record carries Hub names with pinned revisions and content digests. It never
 to run remote code, and a process ignores both if it finds them there.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

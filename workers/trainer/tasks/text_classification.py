@@ -1,7 +1,5 @@
 """Classify a text, or a pair of texts, with a transformers model."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Mapping, Sequence

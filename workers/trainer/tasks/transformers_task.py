@@ -1,7 +1,5 @@
 """A base class that gives a custom task `--model`, the readers of `--data`, LoRA and a folder for `from_pretrained`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path

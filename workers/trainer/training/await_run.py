@@ -1,7 +1,5 @@
 """Keep a worker that arrives early from starting a run with its own data and default settings."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from threading import Event

@@ -1,7 +1,5 @@
 """Suggest a larger batch if a run's steps are too small to keep a GPU busy. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ the run a site may have validated a slightly different version, and one that is 
 it is retired. The sites validate the final model exactly.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass

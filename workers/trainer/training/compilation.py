@@ -5,8 +5,6 @@ Blocks of one class share their compiled code, so the time to compile does not g
 and the casts of 16-bit weights use hooks, and the memory plan may switch checkpointing on at any step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, update_wrapper

@@ -1,7 +1,5 @@
 """Decide how many shards the built-in trainer leases, and whether its stream has data for the next step."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """How much of a device's memory a worker or an evaluator may plan with."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

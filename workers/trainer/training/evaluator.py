@@ -4,8 +4,6 @@ The evaluator is not a learner. Once every fragment has advanced, it fetches the
 validation loss and reports it to the broker. It evaluates version 0 first, and the newest versions again on shutdown.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Container, Mapping

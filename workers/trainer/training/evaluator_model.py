@@ -1,7 +1,5 @@
 """Choose the evaluator's device, and put its model there, or in host memory if a worker needs the room."""
 
-from __future__ import annotations
-
 import gc
 import os
 from contextlib import AbstractContextManager, nullcontext
@@ -22,6 +20,7 @@ from isles.workers.trainer.training.device_memory import measure_device, neighbo
 from isles.workers.trainer.training.memory_estimate import StepShape
 from isles.workers.trainer.training.memory_plan import MemoryPlanner
 from isles.workers.trainer.training.precision import choose_precision
+lazy from isles.workers.trainer.models.quantisation import quantising_on
 
 RETRY_SECONDS: Final = 30.0
 """Pause after running out of memory, in which another process may free some."""
@@ -109,6 +108,4 @@ def _build(task: BaseTask, seed: int, device: torch.device, *, is_offloaded: boo
 def _quantising(task: BaseTask, device: torch.device) -> AbstractContextManager[None]:
     if device.type != "cuda" or task.micro_batching is None or not task.micro_batching.config.load_in_4bit:
         return nullcontext()
-    from isles.workers.trainer.models.quantisation import quantising_on  # imports transformers
-
     return quantising_on(device)

@@ -4,8 +4,6 @@ The file must contain every synchronised tensor in the model's shape and dtype, 
 reported by name before anything is sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The models that the evaluator keeps during a run: one every so many tokens, and the best validated one."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import shutil

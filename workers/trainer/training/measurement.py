@@ -1,7 +1,5 @@
 """Compute a task's validation metrics in a precision that the model does not overflow."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -4,8 +4,6 @@ Fake tensors have shapes but no values, so this needs neither weights nor the de
 device's. Allocator fragmentation and the driver's own memory are not included.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

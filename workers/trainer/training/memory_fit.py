@@ -1,7 +1,5 @@
 """Fit one worker process to its device: plan before the weights are loaded, and react to running out of memory."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Choose a worker's micro-batch size and gradient checkpointing for its memory. Neither changes a step's gradient."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property

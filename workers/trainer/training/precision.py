@@ -1,7 +1,5 @@
 """Choose the type and the kernels with which a device computes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final

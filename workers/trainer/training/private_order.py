@@ -1,7 +1,5 @@
 """Choose the order in which a worker reads its private data. Its position in that order is its step count."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

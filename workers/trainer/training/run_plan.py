@@ -1,7 +1,5 @@
 """Derive the budget and the sync settings of a new run from its task. Explicit settings always win."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

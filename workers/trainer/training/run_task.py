@@ -5,8 +5,6 @@ taken from it, because that would select code to run. Nor is the corpus path; th
 unless the record says that it is the default one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
@@ -29,6 +27,9 @@ from isles.workers.trainer.tasks.sharing import (
     adopt_custom,
     refuse_secrets,
 )
+lazy from isles.workers.trainer.data.site_flags import as_flags, inherited_flags
+lazy from isles.workers.trainer.tasks.configured import DataTask
+lazy from isles.workers.trainer.tasks.custom import CustomTask
 
 LOCAL_TASK_SETTINGS: Final = frozenset({"corpus"})
 """Task settings that are local paths."""
@@ -84,15 +85,11 @@ def shared_task_settings(task: BaseTask) -> dict[str, Scalar]:
 
 def founding_task_settings(task: BaseTask) -> dict[str, Scalar]:
     """Add to `shared_task_settings` what only the process that starts a run states. Reads some of the data."""
-    from isles.workers.trainer.tasks.custom import CustomTask
-
     return shared_task_settings(task) | ({SPLIT_SKETCH: task.split_sketch} if isinstance(task, CustomTask) else {})
 
 
 def check_split(record: RunRecord, task: BaseTask) -> None:
     """Raise SplitError if a custom task would train on the rows that its run validates on."""
-    from isles.workers.trainer.tasks.custom import CustomTask
-
     if isinstance(task, CustomTask):
         task.check_split(str(record.task_settings.get(SPLIT_SKETCH, "")))
 
@@ -159,8 +156,6 @@ def _load(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Bas
 
 
 def _adopt_custom(record: RunRecord, name: str, own: Mapping[str, Scalar]) -> BaseTask:
-    from isles.workers.trainer.tasks.custom import CustomTask
-
     task = load_task(name, adopt_custom(record.task_settings, own))
     if isinstance(task, CustomTask):
         task.has_random_validation = record.has_random_validation
@@ -186,9 +181,6 @@ def _load_built_in(name: str, shared: Mapping[str, Scalar], settings: dict[str, 
     """Load a task with adopted settings. A private site also takes those of the run's data flags that fit its files."""
     if not (shared.get("private_data") and settings.get("data")):
         return load_task(name, settings)
-    from isles.workers.trainer.data.site_flags import as_flags, inherited_flags
-    from isles.workers.trainer.tasks.configured import DataTask
-
     site = parse_settings({key: settings[key] for key in TaskSettings.data_fields() & settings.keys()})
     flags, warnings = inherited_flags(shared, site)
     task = load_task(name, settings | flags)

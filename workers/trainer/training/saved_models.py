@@ -4,8 +4,6 @@ An undone result is renamed, and gets its name back if the rollback is undone. `
 folder. The processes that write results repeat it when they join, since their folders may be on other machines.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Write global parameters as a safetensors file, as shards, or as a model folder for `from_pretrained`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,12 +1,10 @@
 """Validate the global model on a site's own held-out data, in the worker's process and on its model."""
 
-from __future__ import annotations
-
 import torch
 
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import EXAMPLES_METRIC
-from isles.workers.learner import Learner
+from isles.workers.learner.learner import Learner
 from isles.workers.learner.settings import Precision
 from isles.workers.trainer.tasks.adapter import as_task
 from isles.workers.trainer.tasks.base import Task

@@ -1,7 +1,5 @@
 """One optimizer step of the built-in trainer: micro-batches, gradient accumulation, mixed precision and clipping."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Work out and log the built-in trainer's optimizer steps. Imports no tensor library."""
 
-from __future__ import annotations
-
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.observability.logs import Logger

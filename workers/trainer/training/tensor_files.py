@@ -1,7 +1,5 @@
 """Write safetensors files one tensor at a time, in any order. The safetensors library needs all of them in memory."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Count the bytes of living tensors, also of fake ones, while a model runs."""
 
-from __future__ import annotations
-
 import weakref
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Set the number of CPU threads with which torch computes."""
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -9,8 +9,6 @@ With several ranks, each runs this loop and all must take the same branches. A b
 learner's properties, the stream's cursors, a step's result and `_shared_now`, which are equal on all ranks.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -25,8 +23,8 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run.features import STEP_SCALING
 from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.workers.learner import Learner
 from isles.workers.learner.budget import BudgetDriver
+from isles.workers.learner.learner import Learner
 from isles.workers.learner.rates.schedulers import set_value
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.stream import as_stream

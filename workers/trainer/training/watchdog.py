@@ -4,8 +4,6 @@ Nothing can interrupt a call that waits for a dead device, so a second thread ex
 instead of reading a clock, which leaves out the time for which the process was suspended.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The `isles worker` process: builds the task and model, joins the run, trains and drains."""
 
-from __future__ import annotations
-
 import gc
 import os
 from collections.abc import Callable
@@ -26,13 +24,13 @@ from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import KEPT_ELSEWHERE, Budget, RunRecord, SyncSettings
-from isles.workers.learner import Learner
 from isles.workers.learner.comm.learner_id import acquire_identity
 from isles.workers.learner.comm.next_run import NextRun
 from isles.workers.learner.comm.run_record import read_run_record, read_status
 from isles.workers.learner.devices.memory import explain_out_of_memory
 from isles.workers.learner.devices.selection import choose_device, choose_rank_device, log_device
 from isles.workers.learner.identity import IdentityLock, learner_seed
+from isles.workers.learner.learner import Learner
 from isles.workers.learner.optimizers.inner import single_optimizer
 from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.session.trial import is_trial

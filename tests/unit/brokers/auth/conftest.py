@@ -1,7 +1,5 @@
 """Fixtures for an in-memory broker with keys and its clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Authorisation of each message by key role and name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """Allow-list reloading. An invalid list never widens access."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Long-absent learners are archived, count towards no limit and can return."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Broker-assigned learner IDs and their rejoin tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

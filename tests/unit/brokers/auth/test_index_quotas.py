@@ -1,7 +1,5 @@
 """Per-key limits on permanent index entries: process starts and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

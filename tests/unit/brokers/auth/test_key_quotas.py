@@ -1,7 +1,5 @@
 """Per-key limits on memory, sessions and request rate, which well-behaved learners never reach."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from itertools import count

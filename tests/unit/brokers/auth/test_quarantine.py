@@ -1,7 +1,5 @@
 """Quarantine of learners whose contributions are repeatedly rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

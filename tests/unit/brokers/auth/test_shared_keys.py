@@ -1,7 +1,5 @@
 """The allow-list of two brokers whose key folders differ."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from contextlib import closing, suppress
@@ -35,7 +33,7 @@ class Values(dict):
 @pytest.fixture
 def index(monkeypatch):
     values = Values()
-    monkeypatch.setattr("isles.brokers.store.shared.SharedStore", lambda _url: values)
+    monkeypatch.setattr("isles.ops.admin.key_dir.SharedStore", lambda _url: values)
     return values
 
 

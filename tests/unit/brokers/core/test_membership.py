@@ -1,7 +1,5 @@
 """Learner liveness, throughput and shard leases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Checkpoints, retention and update chains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

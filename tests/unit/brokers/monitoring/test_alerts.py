@@ -1,7 +1,5 @@
 """Alerts are logged when they fire and resolve, and shown while active."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures that connect the state machines of a home broker, a relay and clients, with a manual clock."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

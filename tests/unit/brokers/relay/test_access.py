@@ -1,7 +1,5 @@
 """A relay with a key enforces the home broker's allow-list."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The relay's state machine: joining, proxying and shutdown."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Downloads through a relay: each payload is fetched from the home broker once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Uploads through a relay: each payload is stored, then forwarded once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A relay stores and forwards whole payloads, so it must tell its clients that the slow link is moving."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

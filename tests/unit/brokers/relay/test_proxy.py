@@ -1,7 +1,5 @@
 """Numbering, replies and limits of proxied requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.brokers.base.events import MessageArrived

@@ -1,7 +1,5 @@
 """The relay's on-disk store and its recovery at start-up."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from pathlib import Path

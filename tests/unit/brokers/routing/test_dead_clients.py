@@ -1,7 +1,5 @@
 """The broker releases the resources of clients that are dead or presumed dead."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """HELLO, INIT and LEAVE: admission and run creation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """LEASE, LIST, SETTLE and COMMIT, and the resulting VERSION replies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Downloads, status, reports, notifications and replies to malformed messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """HISTORY returns the version history in pages that fit a message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

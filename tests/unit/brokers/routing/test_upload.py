@@ -1,7 +1,5 @@
 """OFFER, its replies and the permanent contribution status."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

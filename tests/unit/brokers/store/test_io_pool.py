@@ -1,7 +1,5 @@
 """The disk thread pool and its results."""
 
-from __future__ import annotations
-
 import errno
 import os
 import queue

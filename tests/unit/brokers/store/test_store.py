@@ -1,7 +1,5 @@
 """Blobs, index and lock on a real folder."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Concurrent downloads of one client share one window."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Allowed and rejected changes to the budget and settings of a stopped run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Collection of audit evidence from logs and the store, including missing sources."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The audit detects each kind of violation and passes a correct run."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The version audit streams a long run once, in little memory."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

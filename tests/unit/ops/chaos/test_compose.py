@@ -1,7 +1,5 @@
 """Discovery, logs and audit of a compose project, with a fake `docker` script."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

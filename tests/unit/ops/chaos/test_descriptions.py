@@ -1,7 +1,5 @@
 """Messages and display state for injected faults."""
 
-from __future__ import annotations
-
 import random
 
 from isles.ops.chaos.descriptions import begun, happened, names, shown

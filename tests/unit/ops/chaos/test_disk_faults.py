@@ -1,7 +1,5 @@
 """Disk faults corrupt only payloads and never fill a shared file system."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Chaos metrics computed from synthetic logs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

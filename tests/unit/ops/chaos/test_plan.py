@@ -1,7 +1,5 @@
 """Validation and random generation of fault plans."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Fault proxies preserve byte order and apply the requested traffic shaping."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

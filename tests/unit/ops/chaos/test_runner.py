@@ -1,7 +1,5 @@
 """The runner executes the scheduler's instructions and records the results."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, ClassVar
 

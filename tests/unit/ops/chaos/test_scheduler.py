@@ -1,7 +1,5 @@
 """The scheduler injects faults at the planned times and targets, and undoes them."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Plans with unknown targets are rejected up front, with the valid targets listed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Process discovery, and signals that reach only the intended process."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

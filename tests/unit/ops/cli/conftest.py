@@ -1,7 +1,5 @@
 """Fixture that runs `isles keys` in a temporary folder."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

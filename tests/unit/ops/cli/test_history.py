@@ -1,7 +1,5 @@
 """Output of `isles history` and `isles replay`, including for damaged stores."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

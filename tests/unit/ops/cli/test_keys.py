@@ -1,7 +1,5 @@
 """Effects and output of `isles keys`."""
 
-from __future__ import annotations
-
 import json
 import stat
 import threading

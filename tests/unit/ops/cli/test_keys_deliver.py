@@ -1,7 +1,5 @@
 """`isles keys deliver` copies each key to its client and is idempotent."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Commands report failures as a one-line error and an exit code, without a traceback."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Callable, Iterator

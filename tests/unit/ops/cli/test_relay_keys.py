@@ -1,7 +1,5 @@
 """Creation, rotation and delivery of key files that list relays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

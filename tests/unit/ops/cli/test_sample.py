@@ -1,7 +1,5 @@
 """Parameter loading and output of `isles sample`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -88,7 +86,7 @@ def test_a_file_cannot_allow_remote_code(tmp_path, monkeypatch, is_trusted):
     def load_task(name, settings):
         raise UsageError(f"trusted: {settings.get('trust_remote_code', False)}, width {settings['width']}")
 
-    monkeypatch.setattr("isles.workers.trainer.tasks.discovery.load_task", load_task)
+    monkeypatch.setattr("isles.ops.admin.sampling.load_task", load_task)
     options = {"prompt": "", "num_tokens": 1, "temperature": 0, "seed": 0, "device": "cpu", "task": "mine:make"}
     with pytest.raises(UsageError, match=f"trusted: {is_trusted}, width 3"):
         next(sampling.continuation(tmp_path / FILE, trust_remote_code=is_trusted, **options))

@@ -1,7 +1,5 @@
 """Naming, settings and signal handling of the service commands."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

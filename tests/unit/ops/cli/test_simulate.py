@@ -1,7 +1,5 @@
 """Output and exit codes of `isles simulate`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Table and JSON output of `isles status`."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Validation of settings and run folders by `isles up`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

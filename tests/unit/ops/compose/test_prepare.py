@@ -210,7 +210,7 @@ def test_a_cluster_without_workers_creates_the_run_and_frees_the_lease(tmp_path,
 
 
 def test_isles_up_treats_repeated_values_as_compose_does(store, monkeypatch, capsys):
-    monkeypatch.setattr("isles.ops.launcher.launch.Launch", Mock(return_value=Mock(run=lambda: 0)))
+    monkeypatch.setattr("isles.ops.launcher.start.Launch", Mock(return_value=Mock(run=lambda: 0)))
     store.with_name("summary.json").unlink(missing_ok=True)
 
     def up(*flags):

@@ -16,7 +16,7 @@ from isles.ops.cli.main import run
 )
 def test_it_needs_no_broker(flags, code, text, capsys, monkeypatch):
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
-    monkeypatch.setattr("isles.ops.doctor.training.examine_training", lambda *_: [])  # see test_doctor_training.py
+    monkeypatch.setattr("isles.ops.cli.doctor.examine_training", lambda *_: [])  # see test_doctor_training.py
     monkeypatch.delattr("isles.ops.cli.doctor.find_endpoint")
     assert run(["doctor", *flags.split()]) == code
     assert text in "".join(capsys.readouterr())

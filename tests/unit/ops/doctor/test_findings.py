@@ -1,7 +1,5 @@
 """Findings that `isles doctor` derives from its measurements."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The live display, progress lines and the final summary."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from pathlib import Path

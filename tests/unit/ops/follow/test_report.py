@@ -1,7 +1,5 @@
 """Suggested next commands after a run ends."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

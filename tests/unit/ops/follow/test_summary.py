@@ -1,7 +1,5 @@
 """Computation of the run summary."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

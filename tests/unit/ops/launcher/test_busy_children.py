@@ -1,7 +1,5 @@
 """`isles up` waits for children that load or save a large model, but not for ever."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

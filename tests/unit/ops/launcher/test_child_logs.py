@@ -1,7 +1,5 @@
 """Following logs for warnings as the files appear, grow and rotate."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Restart backoff, failure conditions and shutdown one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

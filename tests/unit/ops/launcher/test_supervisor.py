@@ -1,7 +1,5 @@
 """The supervisor's messages about learners that join and leave."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

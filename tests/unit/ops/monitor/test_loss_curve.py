@@ -1,7 +1,5 @@
 """The loss curve samples a whole run evenly in bounded memory."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

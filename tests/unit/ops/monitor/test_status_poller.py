@@ -1,7 +1,5 @@
 """The status poller records each metric once and tolerates broker outages."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.ops.monitor.status_poller import StatusPoller

@@ -1,7 +1,5 @@
 """Command lines and environments of child processes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

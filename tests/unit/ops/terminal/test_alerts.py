@@ -1,7 +1,5 @@
 """Display of broker alerts."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

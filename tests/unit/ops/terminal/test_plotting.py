@@ -1,7 +1,5 @@
 """Plot output, and the error if matplotlib is missing."""
 
-from __future__ import annotations
-
 import xml.etree.ElementTree as ET
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for checkpoint scheduling and failure handling."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for the concurrency limiter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hypothesis import given

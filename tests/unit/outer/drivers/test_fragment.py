@@ -1,7 +1,5 @@
 """Tests for the fragment driver, using a fake I/O context."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for payload prefetching."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the state cache in memory and on disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Tests for merging buffers, using a running variance that starts far from its true value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for the outer step, against a float64 reference and PyTorch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

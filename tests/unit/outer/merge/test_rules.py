@@ -1,7 +1,5 @@
 """Tests for the merge rules: accuracy against a float64 reference, and reproducibility."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A harness that drives the round state machine with a manual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

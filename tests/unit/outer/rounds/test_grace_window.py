@@ -1,7 +1,5 @@
 """Tests for the grace window and its moving averages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the quorum rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_needed

@@ -1,7 +1,5 @@
 """Tests for bit-exact recovery of the head from a checkpoint and merge records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

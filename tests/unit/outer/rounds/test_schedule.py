@@ -1,7 +1,5 @@
 """Tests for the outer learning rate schedule."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

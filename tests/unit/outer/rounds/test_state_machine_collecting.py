@@ -1,7 +1,5 @@
 """Tests for the start of a round: lease, listing, payloads and quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Tests for rounds with refused requests, invalid payloads and late replies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Tests for successful rounds: grace window, merge and commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Tests for rounds that reject outliers and stop waiting for their senders."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

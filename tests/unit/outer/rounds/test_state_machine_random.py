@@ -1,7 +1,5 @@
 """Tests for the round state machine under random loss, delay and competing outers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field

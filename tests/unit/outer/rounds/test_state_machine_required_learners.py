@@ -1,7 +1,5 @@
 """Tests for rounds under `outer.require_learners`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

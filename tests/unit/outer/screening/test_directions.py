@@ -1,7 +1,5 @@
 """Tests for sketch accuracy and the detection of opposed deltas."""
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 import pytest

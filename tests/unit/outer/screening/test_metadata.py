@@ -1,7 +1,5 @@
 """Tests for metadata and payload screening and its rejection messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

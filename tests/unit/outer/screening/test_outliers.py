@@ -1,7 +1,5 @@
 """Tests for outlier detection with dishonest and heterogeneous learners."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for the payload cache's memory budget."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests for the reported token limit, which must accept honest learners despite outages and clock jumps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

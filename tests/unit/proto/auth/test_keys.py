@@ -1,7 +1,5 @@
 """Key file round trips and errors for invalid files."""
 
-from __future__ import annotations
-
 import os
 import stat
 import string

@@ -1,7 +1,5 @@
 """A proof is valid only for its own data, sender and broker."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import subprocess

@@ -1,7 +1,5 @@
 """Client I/O driver: sending, polling and timeouts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

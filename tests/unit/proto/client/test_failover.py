@@ -1,7 +1,5 @@
 """Failover from the relay to the home broker and back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Client state machine: timeouts, retries and refusals."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.proto.client.protocol import (

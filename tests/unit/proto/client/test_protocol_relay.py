@@ -1,7 +1,5 @@
 """Client behaviour with relays: proofs, receipts and errors about forwarded contributions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

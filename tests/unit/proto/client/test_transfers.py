@@ -1,7 +1,5 @@
 """Concurrent uploads share one window without blocking each other."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from isles.proto.client.protocol import STALL_SECONDS, Answered, Client, Instruction, Send

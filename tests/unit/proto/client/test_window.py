@@ -1,7 +1,5 @@
 """The congestion window on simulated links."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque

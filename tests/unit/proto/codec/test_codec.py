@@ -1,7 +1,5 @@
 """Codec round trips in the numpy and torch implementations."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

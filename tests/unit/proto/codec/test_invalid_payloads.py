@@ -1,7 +1,5 @@
 """Both codec implementations reject invalid payloads with PayloadError."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Step codec levels and scales, including non-Gaussian input."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable

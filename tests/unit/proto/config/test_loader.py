@@ -1,7 +1,5 @@
 """Precedence, validation and TOML output of layered settings."""
 
-from __future__ import annotations
-
 import string
 from collections.abc import Callable
 from pathlib import Path

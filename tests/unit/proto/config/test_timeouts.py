@@ -1,7 +1,5 @@
 """Consistency checks for every timeout relation."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import BaseModel
 

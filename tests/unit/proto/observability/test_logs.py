@@ -1,7 +1,5 @@
 """Log formats and destinations."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

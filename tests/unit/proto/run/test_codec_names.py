@@ -1,7 +1,5 @@
 """Parsing and normalisation of codec names."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import TypeAdapter, ValidationError
 

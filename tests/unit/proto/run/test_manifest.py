@@ -1,7 +1,5 @@
 """Manifest construction, validation and comparison."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

@@ -1,7 +1,5 @@
 """The summary of tensor roles in the log."""
 
-from __future__ import annotations
-
 from isles.proto.observability.events import EVENTS
 from isles.proto.run.manifest import Manifest, TensorSpec, summarize_roles
 

@@ -1,7 +1,5 @@
 """Presets change only the defaults of the sync settings."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 import pytest

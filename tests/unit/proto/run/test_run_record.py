@@ -1,7 +1,5 @@
 """Sync settings, budgets and the run record."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.proto.run.record import Budget, RunRecord, SyncSettings

@@ -1,7 +1,5 @@
 """Validation of broker address settings."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import TypeAdapter, ValidationError
 

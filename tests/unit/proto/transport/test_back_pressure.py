@@ -1,7 +1,5 @@
 """Broker socket buffers stay bounded when a peer floods them or never reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from threading import Event
 

@@ -1,7 +1,5 @@
 """A client with several addresses follows the broker that answers."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.proto.messages import Channel

@@ -1,7 +1,5 @@
 """Selection of connections to close when a limit is exceeded."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

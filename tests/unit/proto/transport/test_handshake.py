@@ -1,7 +1,5 @@
 """Handshake state machine: denials, broker key switching and socket reopening."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.proto.auth.key_files import generate_pair

@@ -1,7 +1,5 @@
 """The ZeroMQ and in-memory transports implement the same contract."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 

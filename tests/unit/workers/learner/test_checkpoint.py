@@ -1,7 +1,5 @@
 """Checkpoint round trips, ownership checks and corruption handling."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

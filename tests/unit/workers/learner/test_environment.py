@@ -1,7 +1,5 @@
 """Environment defaults and automatic IDs of `Learner`, against an in-memory broker."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`Learner` argument checks and behaviour before `start`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Settings of workers and evaluators, the names of learners, and the choice of a device."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

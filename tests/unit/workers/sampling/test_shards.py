@@ -1,7 +1,5 @@
 """Virtual shards of a text corpus and their reader."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Find the tokens at which generation stops, from the text that a chat template writes around its messages."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterable

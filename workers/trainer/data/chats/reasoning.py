@@ -1,7 +1,5 @@
 """Find out how a chat template writes reasoning, and keep the reasoning of replies where the template drops it."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

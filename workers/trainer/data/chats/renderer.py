@@ -1,7 +1,5 @@
 """Turn chats into examples in which each reply follows its generation prompt and ends with a stop token."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field

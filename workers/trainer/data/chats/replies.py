@@ -4,8 +4,6 @@ Most templates have no generation markers, and many write a reply differently on
 rendered as the last message, and compared with the generation prompt of the messages before it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import combinations, product

@@ -1,7 +1,5 @@
 """Choose a chat template, read one from a file, and apply it in the Jinja sandbox."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable
@@ -16,6 +14,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.notes import RecordError
 from isles.workers.trainer.data.records.layouts import Message
+lazy from isles.workers.learner.private_names import render_jinja_template
 
 DEFAULT_CHAT_TEMPLATE: Final = (
     "{% if bos_token and bos_token != eos_token %}{{ bos_token }}{% endif %}"
@@ -53,8 +52,6 @@ def read_chat_template(path: str) -> str:
     Raises:
         UsageError: If the file is missing, is not Unicode text, or does not hold a valid template.
     """
-    from isles.workers.learner.private_names import render_jinja_template
-
     content = _read_text(path)
     text: object = content
     with suppress(ValueError, RecursionError):

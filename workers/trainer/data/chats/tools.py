@@ -3,8 +3,6 @@
 The syntax is chosen once, from probes, so that all chats of a data set have the same one.
 """
 
-from __future__ import annotations
-
 import json
 from itertools import count, product, takewhile
 from typing import Any, Final

@@ -4,8 +4,6 @@ Most templates have no generation markers, and many trim or rewrite messages, so
 reliable. Instead the chat is rendered again with a placeholder in place of the reply: what differs is the reply.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, Final

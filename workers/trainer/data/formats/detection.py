@@ -1,17 +1,14 @@
 """Recognise the suffix and compression of a data file."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io
 import lzma
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, Final
-
-import zstandard
 
 COMPRESSION_SUFFIXES: Final = frozenset({".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz"})
 IMAGE_SUFFIXES: Final = "jpg jpeg jfif png bmp gif tif tiff webp ppm pgm avif"
@@ -21,6 +18,9 @@ HEAD_BYTES: Final = 8192
 
 BUFFER_BYTES: Final = 8192
 """A damaged file loses the buffer that holds the damage. Python's default size depends on its version."""
+
+ZSTD_OPTIONS: Final[dict[int, int]] = {zstd.DecompressionParameter.window_log_max: 31}
+"""Admits the files of `zstd --long=31`."""
 
 
 def is_compressed(path: Path) -> bool:
@@ -42,35 +42,10 @@ def decompressed(file: BinaryIO) -> Iterator[Any]:
     if magic.startswith(b"\x1f\x8b\x08"):
         stream = io.BufferedReader(gzip.GzipFile(fileobj=file), BUFFER_BYTES)
     elif magic.startswith((b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")):
-        stream = io.BufferedReader(_ZstdReader(file), BUFFER_BYTES)
+        stream = io.BufferedReader(zstd.ZstdFile(file, options=ZSTD_OPTIONS), BUFFER_BYTES)
     elif magic.startswith(b"BZh") and magic.endswith(b"1AY&SY"):
         stream = bz2.BZ2File(file)
     elif magic.startswith(b"\xfd7zXZ\0"):
         stream = lzma.LZMAFile(file)  # noqa: SIM115 - closed below
     with stream:
         yield stream
-
-
-class _ZstdReader(io.RawIOBase):
-    """Reads zstd frames and fails on a truncated file, which zstandard's stream reader accepts silently."""
-
-    def __init__(self, file: BinaryIO) -> None:
-        self._file = file
-        self._decompressor = zstandard.ZstdDecompressor(max_window_size=1 << 31)
-        self._frame = self._decompressor.decompressobj()
-        self._output = io.BytesIO()
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not (size := self._output.readinto(buffer)):
-            data = self._frame.unused_data or self._file.read(1024)  # expands to at most 32 MiB
-            if not data:
-                if not self._frame.eof:
-                    raise EOFError("the compressed file is truncated")
-                break
-            if self._frame.eof:
-                self._frame = self._decompressor.decompressobj()
-            self._output = io.BytesIO(self._frame.decompress(data))
-        return size

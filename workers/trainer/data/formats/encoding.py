@@ -1,7 +1,5 @@
 """Decode a data file as `--encoding` says, and refuse it if that is wrong. The encoding is never guessed."""
 
-from __future__ import annotations
-
 import codecs
 import glob
 import io

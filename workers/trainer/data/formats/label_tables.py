@@ -3,8 +3,6 @@
 A table has a `file_name` relative to its own folder and a label, and applies to the images at or below that folder.
 """
 
-from __future__ import annotations
-
 import os
 import unicodedata
 from collections import defaultdict

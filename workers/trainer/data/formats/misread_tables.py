@@ -1,7 +1,5 @@
 """Name the cause when the rows of a CSV file do not fit its first line."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from contextlib import suppress

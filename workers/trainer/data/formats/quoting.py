@@ -1,7 +1,5 @@
 """Tell whether the quotation marks of a table enclose its cells, as in CSV, or are text, as in GLUE's TSV files."""
 
-from __future__ import annotations
-
 import csv
 import math
 import re

@@ -4,8 +4,6 @@ JSON and CSV are parsed with the standard library: `datasets` reports no line nu
 encoding for all files. `ijson` reports none either, refuses NaN and large integers, and alters lone surrogates.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import json
@@ -16,12 +14,14 @@ import tempfile
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
+from compression import zstd
 from contextlib import ExitStack, contextmanager
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
 
-import zstandard
+lazy import pyarrow as pa
+lazy import pyarrow.parquet as pq
 
 from isles.proto.errors import UsageError
 from isles.workers.trainer.data.formats.detection import HEAD_BYTES, decompressed, suffix_of
@@ -65,7 +65,7 @@ def reading(path: Path) -> Iterator[None]:
         raise
     except UnicodeError as error:
         raise UsageError(f"Cannot read {path}: {error}. Check --encoding, or repair the file.") from error
-    except (OSError, EOFError, ValueError, RecursionError, zlib.error, lzma.LZMAError, zstandard.ZstdError) as error:
+    except (OSError, EOFError, ValueError, RecursionError, zlib.error, lzma.LZMAError, zstd.ZstdError) as error:
         raise UsageError(f"Cannot read {path}: {error}. Repair the file or remove it from the data.") from error
 
 
@@ -163,9 +163,6 @@ def _seekable(file: BinaryIO) -> Iterator[BinaryIO]:
 
 def table_batches(path: Path, file: BinaryIO) -> Iterator[Any]:
     """Yield the rows of a parquet or Arrow file as small record batches."""
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
     is_arrow = suffix_of(path) in (".arrow", ".feather")
     with path.open("rb") as other, decompressed(other) as start:
         is_stream = is_arrow and start.read(6) != b"ARROW1"  # the marker of Arrow's file format, also called Feather

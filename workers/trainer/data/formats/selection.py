@@ -1,7 +1,5 @@
 """Choose the files of a folder that hold its data, and leave out indexes, metadata and documentation."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The table of file formats: one row says how a format is recognised, read and streamed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path

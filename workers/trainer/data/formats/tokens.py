@@ -1,7 +1,5 @@
 """Read files of token IDs, and check that a file without a known header really holds tokens of the given type."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read the records of an Excel workbook (.xlsx)."""
 
-from __future__ import annotations
-
 import warnings
 import zipfile
 from collections.abc import Iterator
@@ -10,6 +8,8 @@ from datetime import date, datetime, time, timedelta
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO, Final
+
+lazy from openpyxl import load_workbook
 
 from isles.proto.errors import UsageError, shown
 from isles.workers.trainer.data.notes import Notes, RecordError
@@ -47,8 +47,6 @@ def workbook_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes)
 
 
 def _records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
-    from openpyxl import load_workbook
-
     with zipfile.ZipFile(file) as archive:
         size = sum(member.file_size for member in archive.infolist())  # zipfile reads no more than these sizes
     if size > UNPACKED_BYTES_MAX:

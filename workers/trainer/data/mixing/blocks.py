@@ -1,7 +1,5 @@
 """Load blocks of examples from leased shards in background threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from queue import Empty, SimpleQueue
 from threading import Event, Thread

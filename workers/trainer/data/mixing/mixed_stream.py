@@ -4,8 +4,6 @@ The shards of all sources are numbered in a row. A cursor moves only when its ex
 dropped at any time. The state depends only on the calls and on what the loader returns, and is equal on all ranks.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Combine several sources of text into one training set: joined, or mixed by their weights."""
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_right

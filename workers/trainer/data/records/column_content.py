@@ -1,7 +1,5 @@
 """Tell columns of text from those of names, dates and identifiers, by their values."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping

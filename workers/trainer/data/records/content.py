@@ -1,7 +1,5 @@
 """The forms of content that a record is converted to, and the conversion of token IDs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 This covers typed content parts, reasoning, and flags that exclude a reply from training. Data version 1 skips it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Report the fields of a record that are not trained on, and recognise those that hold images or other media."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Interpret the label of a classifier's example, by the same rules for every file format."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 Each step removes the columns that it uses from the row, and those that remain are named in a warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Convert messages, tool calls and tool definitions to the format of transformers."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any, Final

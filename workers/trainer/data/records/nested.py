@@ -1,9 +1,9 @@
 """Read the nested fields that the column flags name with dots, such as `translation.en` or `answers.text.0`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
+
+lazy from datasets import Features
 
 from isles.workers.trainer.data.notes import UnwantedError
 from isles.workers.trainer.data.records.values import column_key, parsed_cell
@@ -57,8 +57,6 @@ def field_names(record: Mapping[str, Any]) -> list[str]:
 
 def declared_names(schema: Any, column: str) -> list[str]:
     """Return the classes of a column or a nested field of an Arrow schema, if it is a `ClassLabel` of datasets."""
-    from datasets import Features
-
     features = Features.from_arrow_schema(schema)
     kinds = {column_key(name): kind for name, kind in (*features.flatten().items(), *features.items())}
     return list(getattr(kinds.get(column), "names", []))

@@ -1,7 +1,5 @@
 """Decide which of two columns holds the first text of a pair. A change needs a new `data_version`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

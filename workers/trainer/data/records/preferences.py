@@ -1,7 +1,5 @@
 """Select the answers to train on in preference data: the chosen one of a pair, and those that a label calls good."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Find the column that holds the text of records which fit no layout."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Interpret the value of one field as text, a flag, a list or an object, however a table has stored it."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

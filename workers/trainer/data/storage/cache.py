@@ -1,7 +1,5 @@
 """Cache of prepared data under `HF_HOME/isles`, safe for processes that start together or are killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

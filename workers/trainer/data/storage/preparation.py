@@ -1,7 +1,5 @@
 """Write the examples of all splits into a cache entry, with checkpoints from which an interrupted build resumes."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Show on standard error how much of the input files has been read."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator, Sequence

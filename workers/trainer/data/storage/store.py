@@ -1,7 +1,5 @@
 """Memory-mapped storage of examples: files of concatenated byte strings, their offsets and their grouping."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Find the large columns of a parquet file that no layout reads, so that they need not be fetched."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Final
 

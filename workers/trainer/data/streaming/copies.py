@@ -3,8 +3,6 @@
 The rules decide what a stored run trains on, so changing them needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, groupby

@@ -1,7 +1,5 @@
 """Open the sources of `--streaming`: list them, and read nothing but their validation samples."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress

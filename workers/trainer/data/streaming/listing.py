@@ -1,7 +1,5 @@
 """List the training and validation files of a streamed source, without downloading them."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable
@@ -14,6 +12,9 @@ from itertools import product
 from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
+
+lazy from huggingface_hub import hf_hub_url
+lazy from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from isles.proto.config.credentials import REDACTED, without_secrets
 from isles.proto.errors import UsageError
@@ -167,9 +168,6 @@ def _list_folder(name: str, splits: dict[str, list[Path]]) -> tuple[Store, Split
 
 
 def _list_hub(hub: HubDataset, version: int) -> tuple[Store, Splits]:
-    from huggingface_hub import hf_hub_url
-    from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
-
     url_of = partial(hf_hub_url, hub.repo, repo_type="dataset", revision=hub.commit)
     remedy = "Set HF_TOKEN for a private or gated dataset."
     store = WebStore(hub.name, url_of, remedy, build_hf_headers(), is_pinned=True)

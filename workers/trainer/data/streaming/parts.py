@@ -4,8 +4,6 @@ A part is a byte range of one large file, a whole compressed file, or a few smal
 the stored cursors of a run mean: changing one needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate

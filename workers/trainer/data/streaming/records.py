@@ -1,7 +1,5 @@
 """Read the records of a span of a file with range requests, in bounded memory."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import json
@@ -13,6 +11,7 @@ from threading import Lock
 from typing import Any, Final, NamedTuple
 
 import numpy as np
+lazy import pyarrow.parquet as pq
 
 from isles.proto.errors import IslesError, UsageError
 from isles.workers.trainer.data.formats.detection import HEAD_BYTES, decompressed
@@ -193,8 +192,6 @@ class SpanReader:
         """Return the share of a file's bytes that is not in parquet columns that are left out."""
         if format_of(Path(file.name), self._settings.data_version).split != "row groups":
             return 1.0
-        import pyarrow.parquet as pq
-
         table = pq.ParquetFile(_Range(self.store, file, 0, file.size), metadata=self._footer(file))
         return 1 - sum(unused_columns(table, self._layouts).values())
 
@@ -267,15 +264,11 @@ class SpanReader:
                 yield np.frombuffer(block, dtype)
 
     def _read_footer(self, file: File) -> Any:
-        import pyarrow.parquet as pq
-
         content = _Range(self.store, file, 0, file.size)
         with content.keeping_failure():
             return pq.read_metadata(content)
 
     def _row_groups(self, span: Span, content: _Range, request_bytes: int) -> Records:
-        import pyarrow.parquet as pq
-
         file, first_row = span.file, 0
         if is_small := span.end - span.start == file.size <= PART_BYTES_MAX and not self._unused:
             content.preload([(0, file.size)])

@@ -1,7 +1,5 @@
 """Repeat requests to a data source after temporary errors, in waits that a stop request ends."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random
@@ -11,6 +9,8 @@ from contextvars import ContextVar, copy_context
 from threading import Event, Thread, current_thread, main_thread
 from time import monotonic
 from typing import Any, Final, NamedTuple
+
+lazy import tenacity
 
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.runtime.advice import advised
@@ -90,8 +90,6 @@ def repeat[Result](
     Raises:
         UnreachableError: If the errors outlast `pauses` or `seconds`.
     """
-    import tenacity  # the command line imports this module without the extra `train`
-
     failed_at = monotonic() if is_first_contact else math.inf  # otherwise, the first call may be a long download
     log_at = 0.0
 

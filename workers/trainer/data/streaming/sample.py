@@ -4,8 +4,6 @@ The source's bytes are divided into equal strata, and one point in each selects 
 which records a stored run holds out, so changing one needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

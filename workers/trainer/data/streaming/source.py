@@ -9,8 +9,6 @@ A cursor therefore describes a reader completely: no token waits in a shuffle bu
 constants here decide what stored cursors mean, so changing one needs a new `data_version`.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Read byte ranges of listed files from folders, buckets and web servers. A file that has changed is an error."""
 
-from __future__ import annotations
-
 import os
 import re
 from abc import ABC, abstractmethod
@@ -12,10 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+lazy from obstore.exceptions import BaseError, InvalidPathError, PreconditionError
+lazy from obstore.store import GCSStore, S3Store
+
 from isles.proto.config import s3
 from isles.proto.config.credentials import without_secrets
 from isles.workers.trainer.data.hub_retry import asked_seconds
 from isles.workers.trainer.data.streaming.retry import SourceError, TemporaryError, changed, retrying
+lazy from isles.workers.learner.private_names import httpx
 
 REQUEST_SECONDS: Final = 60
 TARGETS_MAX: Final = 4096
@@ -105,8 +107,6 @@ class BucketStore(Store):
     """Objects in S3 or Google Cloud Storage, below the folder `root`. Credentials come from the environment."""
 
     def __init__(self, label: str, scheme: str, bucket: str, root: str) -> None:
-        from obstore.store import GCSStore, S3Store
-
         super().__init__(label)
         self._scheme, self._root = scheme, root
         config = _s3_config(label) if scheme == "s3" else {}
@@ -149,8 +149,6 @@ class BucketStore(Store):
         return File(found["path"].removeprefix(self._root), found["size"], (found["e_tag"] or "").strip('"'))
 
     def _read(self, file: File, start: int, end: int) -> bytes:
-        from obstore.exceptions import PreconditionError
-
         options = {"range": (start, end)} | ({"if_match": f'"{file.version}"'} if file.version else {})
         with self._errors(self.place(file)):
             try:
@@ -164,8 +162,6 @@ class BucketStore(Store):
 
     @contextmanager
     def _errors(self, what: str) -> Iterator[None]:
-        from obstore.exceptions import BaseError, InvalidPathError
-
         try:
             yield
         except InvalidPathError as error:  # one such key fails a whole listing
@@ -214,8 +210,6 @@ class WebStore(Store):
         *,
         is_pinned: bool = False,
     ) -> None:
-        from isles.workers.learner.private_names import httpx
-
         super().__init__(label)
         self._url_of, self._remedy, self._is_pinned = url_of, remedy, is_pinned
         self._httpx = httpx

@@ -1,7 +1,5 @@
 """Place a task's model on one device, replicate it with DDP, or shard it with FSDP2."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -11,6 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+lazy from torch.distributed.device_mesh import init_device_mesh
+lazy from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from isles.proto.errors import ConfigError
 from isles.workers.learner.private_names import BatchNorm, apply_of, base_of, tree_map_only
@@ -106,8 +106,6 @@ class ShardedModel(LocalModel):
         *,
         may_defer: bool = False,
     ) -> None:
-        from torch.distributed.device_mesh import init_device_mesh
-
         mesh = init_device_mesh(device.type, (ranks.size,))
         self._calls: list[int] = []
         self.notes: list[str] = []
@@ -137,8 +135,6 @@ class ShardedModel(LocalModel):
         return None
 
     def _shard(self, module: nn.Module, mesh: Any, dtype: torch.dtype | None) -> Any:
-        from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-
         for name, parameter in module.named_parameters():
             if parameter.dim() == 0:
                 raise ConfigError(f"FSDP cannot shard the scalar {name!r}. Give it shape (1,), or use --parallel ddp.")

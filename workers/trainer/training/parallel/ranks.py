@@ -4,8 +4,6 @@ The collectives use the same protocol as a `Learner` with several ranks (see `di
 channel, because a worker decides before it has a learner, and a learner that fails to start closes its channel.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

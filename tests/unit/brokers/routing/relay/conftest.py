@@ -1,7 +1,5 @@
 """Fixtures for an in-memory broker with keys, its relays and their clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import count

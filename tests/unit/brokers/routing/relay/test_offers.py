@@ -1,7 +1,5 @@
 """Relayed offers at the home broker, including forged ones and brokers without keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

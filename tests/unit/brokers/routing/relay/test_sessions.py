@@ -1,7 +1,5 @@
 """Ownership of relayed sessions, and the messages that a relay may send in them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures that run a broker on a real folder and record every store operation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

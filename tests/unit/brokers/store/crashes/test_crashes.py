@@ -4,8 +4,6 @@ The recorded run covers uploads, contributions, commits, checkpoints, retention 
 prefix of its file operations is turned into the disk state that a process crash or a power failure would leave.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

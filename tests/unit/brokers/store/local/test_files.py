@@ -1,7 +1,5 @@
 """Background syncing of large files while they are written."""
 
-from __future__ import annotations
-
 import errno
 import os
 import queue

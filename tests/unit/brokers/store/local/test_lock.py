@@ -1,7 +1,5 @@
 """Errors when a store folder cannot be locked."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

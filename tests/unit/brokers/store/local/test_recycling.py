@@ -1,7 +1,5 @@
 """Reuse and release of the files of deleted blobs."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

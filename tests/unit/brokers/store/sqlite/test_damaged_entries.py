@@ -1,7 +1,5 @@
 """Every reader of a corrupt index entry names it in the error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

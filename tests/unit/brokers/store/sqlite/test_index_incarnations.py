@@ -1,7 +1,5 @@
 """Current and retired incarnations in the index."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex

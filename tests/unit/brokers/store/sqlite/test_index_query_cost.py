@@ -1,7 +1,5 @@
 """The cost of index queries does not grow with the age of a run."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A backup copied over a killed broker's store is never mixed with it."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the output and exit codes of `isles plan`."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """Tests for the capacity model's agreement with published figures and its recommendations."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

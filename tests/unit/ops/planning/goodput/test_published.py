@@ -1,7 +1,5 @@
 """Tests for agreement between the fitted defaults and the published goodput table."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.ops.planning.goodput.published import CHIPS, PUBLISHED, differences, published

@@ -1,7 +1,5 @@
 """Tests for the failure rates and reproducibility of sampled traces."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for agreement between the vectorised and event-driven goodput simulators."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

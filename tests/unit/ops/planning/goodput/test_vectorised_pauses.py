@@ -1,7 +1,5 @@
 """Tests for group pauses and the conversion between elapsed and training time."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests for the effect of K, H, sync requests, the grace window and outages on goodput and participation."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Fixtures: a broker transport with keys, its allow-list, and clients on real sockets."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

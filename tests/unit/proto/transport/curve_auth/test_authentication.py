@@ -1,7 +1,5 @@
 """Client authentication and the reasons reported for a denial."""
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Authentication fails closed, and the self-test detects unprotected sockets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

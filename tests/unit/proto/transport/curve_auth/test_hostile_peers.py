@@ -1,7 +1,5 @@
 """Unauthenticated peers and corrupt traffic do not disrupt authenticated clients."""
 
-from __future__ import annotations
-
 import resource
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Key revocation and rotation on open connections."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING

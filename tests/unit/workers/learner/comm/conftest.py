@@ -1,7 +1,5 @@
 """A harness that steps the communication thread's loop against a scripted connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any

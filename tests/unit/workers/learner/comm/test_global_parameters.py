@@ -1,7 +1,5 @@
 """Fetching the global parameters without joining as a learner."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

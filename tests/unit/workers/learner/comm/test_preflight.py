@@ -1,7 +1,5 @@
 """Memory and disk are compared with the model before training."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

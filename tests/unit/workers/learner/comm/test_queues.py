@@ -1,7 +1,5 @@
 """The mailbox stays bounded while the training thread is slow."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The communication thread, on a manual clock and a scripted connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

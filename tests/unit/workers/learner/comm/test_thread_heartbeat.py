@@ -1,7 +1,5 @@
 """Heartbeats during heavy computation and on a saturated link."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future

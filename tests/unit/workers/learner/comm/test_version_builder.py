@@ -1,7 +1,5 @@
 """Building versions from update chains and snapshots, including invalid replies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

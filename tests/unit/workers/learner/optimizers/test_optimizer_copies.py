@@ -1,7 +1,5 @@
 """Outer updates also reach parameter copies in the optimizer's state."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any

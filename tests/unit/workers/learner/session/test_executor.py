@@ -1,7 +1,5 @@
 """Checkpoints captured between receiving a version and applying it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

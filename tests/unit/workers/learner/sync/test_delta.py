@@ -1,7 +1,5 @@
 """Pending delta arithmetic, in exact fractions and float64."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from fractions import Fraction
 

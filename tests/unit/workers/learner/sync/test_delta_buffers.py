@@ -1,7 +1,5 @@
 """In-place delta updates match the reference arithmetic bit for bit."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """H in proportion to a learner's speed."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -1,7 +1,5 @@
 """Conversion between model tensors and flat vectors."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Splitting a fragment into buckets."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

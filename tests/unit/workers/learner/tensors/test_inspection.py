@@ -1,7 +1,5 @@
 """Tensor roles, and the errors for unsupported tensors."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Loading and splitting a text corpus."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

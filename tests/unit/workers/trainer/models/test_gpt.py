@@ -1,7 +1,5 @@
 """The byte-level GPT."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

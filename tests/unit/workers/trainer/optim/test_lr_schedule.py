@@ -1,7 +1,5 @@
 """The inner learning-rate schedule."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule

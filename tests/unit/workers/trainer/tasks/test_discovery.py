@@ -1,7 +1,5 @@
 """Checking a custom task's name without running its code."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The built-in GPT task, its settings and task loading."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path
@@ -200,6 +198,7 @@ def test_the_parts_of_a_task_are_known_by_name() -> None:
 def test_a_demo_takes_the_library_of_another_python_but_no_other_corpus(corpus, tmp_path, monkeypatch):
     def with_library(text):
         (tmp_path / "module.py").write_text(text * 1000)
+        monkeypatch.setattr("isles.workers.trainer.tasks.kinds.standard_library", lambda: tmp_path)
         monkeypatch.setattr("isles.workers.trainer.data.corpus.standard_library", lambda: tmp_path)
 
     def start(**own):

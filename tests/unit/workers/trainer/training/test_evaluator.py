@@ -1,7 +1,5 @@
 """The evaluator, against a broker that answers at once, in memory."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import contextmanager

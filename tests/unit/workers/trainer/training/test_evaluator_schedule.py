@@ -1,7 +1,5 @@
 """When the evaluator evaluates: a function of versions and time."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.proto.observability.validation_marks import ValidationSchedule

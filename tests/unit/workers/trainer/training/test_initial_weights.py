@@ -1,7 +1,5 @@
 """Loading initial weights by name, and rejecting mismatches."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

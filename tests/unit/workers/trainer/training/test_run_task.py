@@ -1,7 +1,5 @@
 """A worker cannot join the run of a custom training loop, which has no task."""
 
-from __future__ import annotations
-
 import pytest
 
 from isles.proto.errors import ConfigError

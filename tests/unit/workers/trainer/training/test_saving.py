@@ -1,7 +1,5 @@
 """Exports stream, and load in the libraries that read them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import weakref

@@ -1,7 +1,5 @@
 """The built-in training loop, with a fake learner."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from threading import Event

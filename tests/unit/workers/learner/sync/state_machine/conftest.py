@@ -1,7 +1,5 @@
 """Helpers that drive one learner's sync state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The buffer fragment is synchronised but excluded from means."""
 
-from __future__ import annotations
-
 from isles.proto.messages import Head
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.events import (

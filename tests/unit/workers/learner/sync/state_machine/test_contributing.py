@@ -1,7 +1,5 @@
 """When a learner contributes, and with what."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from isles.proto.messages import Head

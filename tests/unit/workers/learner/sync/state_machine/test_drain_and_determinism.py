@@ -1,7 +1,5 @@
 """Draining, and waiting for versions in deterministic runs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The sync interval follows the learner's speed."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

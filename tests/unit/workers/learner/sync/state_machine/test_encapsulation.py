@@ -1,7 +1,5 @@
 """The state machine changes only through its methods."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

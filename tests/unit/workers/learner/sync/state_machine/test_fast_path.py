@@ -1,7 +1,5 @@
 """Skipping boundary processing on idle steps does not change behaviour."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

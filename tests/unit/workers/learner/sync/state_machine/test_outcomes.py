@@ -1,7 +1,5 @@
 """Handling merged, rejected and expired contributions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

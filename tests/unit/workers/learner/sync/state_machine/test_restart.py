@@ -1,7 +1,5 @@
 """Reconciling a checkpoint's sync state with the broker's ledger."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from isles.proto.messages import Head, Row
