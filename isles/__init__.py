@@ -33,6 +33,6 @@ __all__ = [
 __path__ = pkgutil.extend_path(__path__, __name__)
 
 if "SCRIPT_JOURNAL" in os.environ:  # a launcher has started this process as a script, and wants to know its files
-    from isles.proto.observability import script_observer
+    from isles.workers.tracking import observer
 
-    script_observer.start(list(sys.modules.values()))
+    observer.start(list(sys.modules.values()))

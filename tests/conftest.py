@@ -10,8 +10,8 @@ import sys
 import pytest
 from hypothesis import settings
 
-from isles.proto.observability.script_observer import Observer
 from isles.proto.runtime.exit_collection import skip_last_collection
+from isles.workers.tracking.observer import Observer
 from support import speed
 from support.leaks import leak_watch, record_starts  # noqa: F401 - fixture
 from support.servers import postgres, postgres_server, s3, s3_server  # noqa: F401 - fixtures

@@ -82,14 +82,15 @@ lazy from isles.ops.compose.region import Region
 lazy from isles.ops.compose.requirements import install, remove_unused
 lazy from isles.ops.compose.results import SHARED_UMASK, ComposeHints, share_folder
 lazy from isles.ops.compose.script import await_run, execute
-lazy from isles.ops.compose.script_edits import journal_of, last_edit
+lazy from isles.ops.compose.script_edits import journal_of
 lazy from isles.ops.compose.script_files import ScriptFiles
 lazy from isles.ops.follow.event_command import parse_command
 lazy from isles.ops.follow.waiting import wait_for_scripts
-lazy from isles.ops.launcher.mirror import WorkingDirectory
 lazy from isles.ops.monitor.client import BrokerEndpoint
 lazy from isles.ops.monitor.status_poller import poll_broker
 lazy from isles.ops.run_dir import RunFolder
+lazy from isles.workers.tracking.edits import last_edit
+lazy from isles.workers.tracking.working_directory import WorkingDirectory
 lazy from isles.workers.trainer.training.run_task import task_kind
 
 ROOT: Final = advice.container_root()

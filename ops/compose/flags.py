@@ -30,17 +30,17 @@ from isles.ops.launcher.run_config import (
     with_shared_batch_size,
 )
 from isles.ops.launcher.script import check_reach, rank_launcher
-from isles.ops.launcher.script_version import script_digests
 from isles.ops.launcher.site_validation import with_site_validation
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
 from isles.proto.config.loader import Config, Override, property_schema, toml_value, variable_name
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
-from isles.proto.observability.script_journal import CODE_SUFFIXES
 from isles.proto.rules.automatic import AUTO
 from isles.proto.run.sites import parse_site_weights
 from isles.proto.runtime.advice import variable_source
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
+from isles.workers.tracking.edits import script_digests
+from isles.workers.tracking.used_files import CODE_SUFFIXES
 from isles.workers.trainer.training.step_count import counts_in_epochs
 
 SECTIONS: Final[Mapping[str, Sequence[str]]] = {

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from isles.ops.launcher.mirror import ENTRIES_MAX, is_of_tools
 from isles.proto.errors import UsageError
+from isles.workers.tracking.working_directory import ENTRIES_MAX, is_of_tools
 
 HOPS_MAX: Final = 40
 """As in Linux, a longer chain of links counts as a loop."""

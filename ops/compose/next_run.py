@@ -26,12 +26,12 @@ from isles.ops.compose.replaced_run import write_results
 from isles.ops.compose.script_edits import journal_of, recorded_digests
 from isles.ops.compose.share import SCRIPT_PREFIX, read_last_settings
 from isles.ops.follow.result_folder import RUNS, ResultFolder
-from isles.ops.launcher.script_version import find_edits
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, StoreLockedError, UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import is_name
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.workers.tracking.edits import find_edits
 from isles.workers.trainer.models.adapter_files import local_base_of
 
 STAYING: Final = BESIDE_STORE | {RUNS}

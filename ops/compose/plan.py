@@ -10,13 +10,13 @@ import click
 from isles.ops.compose.flags import SCRIPT_KEYS, Flags
 from isles.ops.compose.requirements import install
 from isles.ops.compose.share import Share
-from isles.ops.launcher.mirror import WorkingDirectory
 from isles.ops.launcher.sandbox import EVERYWHERE, FLAG
 from isles.ops.processes import landlock
 from isles.ops.processes.child_process import THREAD_VARIABLES
 from isles.proto.config.loader import variable_name
 from isles.proto.observability.logs import Logger, SilentLogger
 from isles.proto.observability.printed_errors import ERROR_PREFIX
+from isles.workers.tracking.working_directory import WorkingDirectory
 
 
 class TextLogger(SilentLogger):

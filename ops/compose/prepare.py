@@ -24,7 +24,6 @@ from isles.ops.compose.share import SCRIPT_PREFIX, Setting, Share, read_last_set
 from isles.ops.format import percent
 from isles.ops.launcher.defining_site import has_private_data
 from isles.ops.launcher.init_run import init_broker
-from isles.ops.launcher.script_version import refusal_of_edits
 from isles.ops.launcher.temporary_broker import broker_in_thread
 from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.config.credentials import without_secrets
@@ -36,6 +35,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.workers.tracking.edits import refusal_of_edits
 from isles.workers.trainer.tasks.discovery import check_task
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.settings import TaskSettings

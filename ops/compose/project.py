@@ -10,12 +10,12 @@ from isles.ops.compose.script_edits import journal_of
 from isles.ops.compose.script_files import ScriptFiles
 from isles.ops.compose.share import Script
 from isles.ops.follow.result_folder import RunMark
-from isles.ops.launcher.script_version import forget_edits
 from isles.proto.observability.logs import Logger
-from isles.proto.observability.script_journal import observing_variables
 from isles.workers.learner.comm.run_record import read_status
 from isles.workers.learner.environment import worker_settings
 from isles.workers.learner.settings import WorkerSettings
+from isles.workers.tracking.edits import forget_edits
+from isles.workers.tracking.used_files import observing_variables
 
 
 @contextmanager

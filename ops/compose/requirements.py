@@ -16,18 +16,18 @@ from importlib.metadata import distributions, requires, version
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
-from urllib.parse import quote
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from isles.ops.hosts.bootstrap import COMMAND_SECONDS, PROJECT_VARIABLE, SOURCES_VARIABLE, digest, shortened
-from isles.ops.hosts.requirements import HostRequirements, read_requirements
+from isles.ops.hosts.requirements import HostRequirements, read_requirements, with_project, with_sources
 from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name
-from isles.ops.launcher.mirror import WorkingDirectory
 from isles.proto.errors import ConfigError, OfflineError
 from isles.proto.observability.logs import Logger
+from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.file_locks import open_folder, try_lock, wait_for_lock
+from isles.workers.tracking.working_directory import WorkingDirectory
 
+PIP_SECONDS: Final = 3600.0
 NO_CONNECTION: Final = "after connection broken"
 """In pip's warning about a retry. Its error is then the same as for a misspelt name."""
 CONFLICT: Final = re.compile(r"The conflict is caused by:\n(.*?)\n\n", re.DOTALL)
@@ -35,7 +35,7 @@ TORCH_SOURCE_FILE: Final = Path(sys.prefix, "torch-source")
 """Holds the value of TORCH_SOURCE with which the image was built."""
 LEARNER_EXTRAS: Final = ("relay", "train", "websocket")
 """The extras of isles that `Learner` needs in a script's process."""
-TORCH_REMEDY: Final = "For another torch than the image's, add a line such as torch==2.9.1 to the file."
+TORCH_REMEDY: Final = "For a newer torch than the image's, add a line torch==VERSION to the file. Otherwise correct it."
 
 
 def install(path: str, parent: Path, work: WorkingDirectory, logger: Logger) -> Path:
@@ -47,11 +47,11 @@ def install(path: str, parent: Path, work: WorkingDirectory, logger: Logger) -> 
     with chdir(work.source):
         found = read_requirements(path)
         copies = find_uploads(list(map(glob.escape, found.paths)), within=os.getcwd())  # without DATA_DIR
-        found.lines = [replace(one, text=_in_working_directory(one.text, work)) for one in found.lines]
+        found.lines = [replace(one, text=with_project(one.text, work.path)) for one in found.lines]
     lines = [(one.text.replace(remote_name("/"), ""), one.is_constraint) for one in found.lines]  # has the host name
     image = sorted(f"{one.name} {one.version}" for one in distributions(path=site.getsitepackages()))
     stamps = [found.editables_digest, *(one.stamp for one in copies)]
-    folder = parent / digest(lines, found.extras, stamps, image, sys.version)
+    folder = parent / digest_of(ascii((lines, found.extras, stamps, image, sys.version)).encode())[:16]
     with _locked(parent):
         if not (folder / "ready").exists():
             logger.info("requirements.started", text=f"installing {path}")
@@ -85,12 +85,6 @@ def _locked(parent: Path) -> Iterator[None]:
     with open_folder(parent) as lock:
         wait_for_lock(lock)
         yield
-
-
-def _in_working_directory(text: str, work: WorkingDirectory) -> str:
-    """Point an editable requirement at the working directory, if its folder is in the input."""
-    text = text.replace(f"{PROJECT_VARIABLE}/{quote(os.fsencode(remote_name('.')))}", work.path.as_uri())
-    return text.replace(f"{PROJECT_VARIABLE}/{remote_name('/')}", "file://")
 
 
 def _own_constraints(found: HostRequirements) -> list[str]:
@@ -134,21 +128,26 @@ def _run_pip(folder: Path, found: HostRequirements, copies: list[FileUpload], sc
     for is_constraint, flag in enumerate(("--requirement", "--constraint")):
         texts = [one.text for one in found.lines if one.is_constraint == is_constraint]
         text = "\n".join([*texts, *(_own_constraints(found) if is_constraint else ())])
-        (file := scratch / f"{flag[2:]}s.txt").write_text(text.replace(SOURCES_VARIABLE, scratch.as_uri()))
+        (file := scratch / f"{flag[2:]}s.txt").write_text(with_sources(text, scratch))
         command += [flag, str(file)]
     try:
-        done = subprocess.run(
-            command, cwd=scratch, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False
-        )
+        done = subprocess.run(command, cwd=scratch, capture_output=True, text=True, timeout=PIP_SECONDS, check=False)
     except subprocess.TimeoutExpired:
-        raise OfflineError(f"pip has not installed {path} in {COMMAND_SECONDS:g} s. Check its index.") from None
+        raise OfflineError(f"pip has not installed {path} in {PIP_SECONDS:g} s. Check its index.") from None
     if done.returncode:
-        text = f"pip cannot install {path}: {shortened(' '.join(done.stderr.split())).rstrip('.')}."
+        text = f"pip cannot install {path}: {_shortened(' '.join(done.stderr.split())).rstrip('.')}."
         if NO_CONNECTION in done.stderr:
             raise OfflineError(f"{text} Check that the containers reach the package index.")
         if conflict := CONFLICT.search(done.stdout):
             causes = "; ".join(line.strip() for line in conflict[1].splitlines() if line.strip())
-            causes = shortened(causes.replace("The user requested (constraint)", "isles, its image or a -c file needs"))
+            causes = _shortened(
+                causes.replace("The user requested (constraint)", "isles, its image or a -c file needs")
+            )
             remedy = TORCH_REMEDY if "needs torch==" in causes else "Correct the file."
             raise ConfigError(f"The requirements in {path} conflict: {causes}. {remedy}")
         raise ConfigError(f"{text} Correct the file.")
+
+
+def _shortened(text: str) -> str:
+    """Keep the start and the end of a long text, in whole words, so that credentials can still be redacted."""
+    return text if len(text) <= 600 else f"{text[:250].rpartition(' ')[0]} ... {text[-350:].partition(' ')[2]}"

@@ -1,16 +1,14 @@
 """Find the edits of a script's project under Compose. The scripts of a machine share one journal for each run."""
 
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from isles.ops.compose.share import SCRIPT_PREFIX, Script, read_last_settings
-from isles.ops.launcher.script_version import find_edits, observed_edits
 from isles.proto.messages import Status
-from isles.proto.observability.script_journal import file_digest
-from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.comm.file_settings import FILE_PREFIX, reported_digest
+from isles.workers.tracking.edits import find_edits
+from isles.workers.tracking.used_files import file_digest
 
 
 def journal_of(volume: Path, store: str) -> Path:
@@ -39,13 +37,3 @@ def _reported_edits(status: Status, since_unix: float) -> Iterator[str]:
         is_new = key.startswith(FILE_PREFIX) and file_digest(path) and path.stat().st_ctime > since_unix
         if is_new and reported_digest(path) not in digests:
             yield str(path)
-
-
-def last_edit(journal: Path) -> str:
-    """Name the last edit that this function has found. The name stays once a script has recorded the edited files."""
-    note = journal.with_suffix(".edit")
-    with suppress(OSError):
-        if edits := observed_edits(journal):
-            atomic_write(note, digest_of(ascii([(name, file_digest(name)) for name in edits]).encode()))
-        return note.read_text(encoding="ascii")
-    return ""

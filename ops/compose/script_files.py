@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Final
 
 from isles.ops.follow.result_folder import FILES_NAME, RUN_MARK, RUNS, ResultFolder, RunMark
-from isles.ops.hosts.bootstrap import append_journal, make_room, read_journal
-from isles.ops.launcher.mirror import WorkingDirectory, version_of
 from isles.proto.errors import UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write, sync_path
 from isles.proto.runtime.file_locks import open_folder, try_lock, wait_for_lock
+from isles.workers.tracking.journal import append_journal, read_journal
+from isles.workers.tracking.working_directory import WorkingDirectory, make_room, version_of
 lazy from isles.workers.learner.privacy.ledger import LedgerContent
 
 COPY_SECONDS: Final = 10.0
@@ -149,7 +149,7 @@ class ScriptFiles:
 
     def _changed(self, quiet_seconds: float | None) -> dict[str, str]:
         """Return the version of each file that differs from its copy, which is empty if the file has gone."""
-        copied, own = read_journal(self._journal), self.work.own_files()
+        copied, own = dict(read_journal(self._journal)), self.work.own_files()
         changed = {name: version for name, version in own.items() if copied.get(name) != version}
         gone = {name: "" for name, version in copied.items() if version and name not in own}
         if quiet_seconds is None:
@@ -164,7 +164,7 @@ class ScriptFiles:
             # A script may keep only its last checkpoints. A file that the project has replaced keeps its copy.
             if not version and not version_of(self.work.path / name):
                 _delete(folder, name)
-            append_journal(self._journal, name, version)
+            append_journal(self._journal, [(name, version)])
 
     def _end(self, run: RunMark) -> None:
         """Complete a run's copies, and then remove its files."""

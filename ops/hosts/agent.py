@@ -27,10 +27,10 @@ from isles.proto.auth.secret_files import remove_secret, write_secret
 from isles.proto.errors import UsageError
 from isles.proto.observability.printed_errors import ERROR_PREFIX
 from isles.proto.observability.rotation import open_part
-from isles.proto.observability.script_journal import journal_in
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
 from isles.proto.transport.address import Address
+from isles.workers.tracking.used_files import journal_in
 
 POLL_SECONDS: Final = 0.1
 HANDOVER_SECONDS: Final = 10.0

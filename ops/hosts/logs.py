@@ -13,8 +13,9 @@ from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.messages import JOURNAL_NUMBER, AgentReport, Cursor
 from isles.ops.run_dir import RunFolder
 from isles.proto.observability import rotation
-from isles.proto.observability.script_journal import journal_in, journal_text, parse_journal
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.workers.tracking.journal import journal_text, parse_journal
+from isles.workers.tracking.used_files import journal_in
 
 OTHERS_EVENTS: Final = re.compile(r"(child|host|relay|fault)\.|run\.(finished|stopping)|contribution\.(kept|forwarded)")
 """Events of the launcher and of relays, on which `isles tail` and `isles check` act whichever file they are in."""

@@ -9,7 +9,8 @@ from typing import Any, Final
 from isles.ops.processes.activities import START_EVENTS
 from isles.proto.observability.disclosure import ERROR_CLASS, DataUse, disclosed
 from isles.proto.observability.events import EVENTS
-from isles.proto.observability.script_journal import CODE_SUFFIXES, journal_text, parse_journal
+from isles.workers.tracking.journal import journal_text, parse_journal
+from isles.workers.tracking.used_files import CODE_SUFFIXES
 
 HEADER_FIELDS: Final = ("timestamp", "level", "process", "id", "event", "learner", "rank", "is_cause")
 TRIAL_EVENTS: Final = frozenset({"trial.ready", "trial.measured"})

@@ -81,6 +81,17 @@ def read_requirements(path: str) -> HostRequirements:
     return found
 
 
+def with_project(text: str, folder: Path) -> str:
+    """For an installation on this machine, let an editable requirement below the present folder lie below `folder`."""
+    text = text.replace(f"{PROJECT_VARIABLE}/{quote(os.fsencode(remote_name('.')))}", folder.as_uri())
+    return text.replace(f"{PROJECT_VARIABLE}/{remote_name('/')}", "file://")
+
+
+def with_sources(text: str, folder: Path) -> str:
+    """For an installation on this machine, name the folder that has the copies of `HostRequirements.paths`."""
+    return text.replace(SOURCES_VARIABLE, folder.as_uri())
+
+
 def _read_lines(path: Path, source: str, parents: tuple[Path, ...]) -> Iterator[tuple[Path, Line]]:
     """Yield the logical lines of a file and of those that it includes, each with its file."""
     if path.resolve() in parents:

@@ -17,8 +17,8 @@ from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.config.loader import variable_name
 from isles.proto.observability.declaration import FILE_VARIABLE
-from isles.proto.observability.script_journal import journal_in, observing_variables
 from isles.proto.transport.address import Address
+from isles.workers.tracking.used_files import journal_in, observing_variables
 
 
 def start_worker(job: Job, folder: RunFolder, key: Path, broker: Address) -> Worker:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from isles.proto.observability.script_journal import CODE_SUFFIXES, CONFIG_SUFFIXES
+from isles.workers.tracking.used_files import CODE_SUFFIXES, CONFIG_SUFFIXES
 
 PRIVATE_WORDS: Final = re.compile(rb"private[_-]data|privacy", re.IGNORECASE)
 """The arguments of `Learner` and of the callbacks, and the member of a task, that make a site private."""

@@ -14,9 +14,9 @@ from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.errors import ConfigError
-from isles.proto.observability.script_journal import journal_in, observing_variables
 from isles.proto.rules.automatic import automatic_keys
 from isles.proto.run.record import RunRecord
+from isles.workers.tracking.used_files import journal_in, observing_variables
 from isles.workers.trainer.training.run_task import RECORD_KEYS
 
 RUN_KEYS: Final = ("run.id", "run.seed", "run.tokens", "run.rounds")

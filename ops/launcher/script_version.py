@@ -1,13 +1,8 @@
-"""Find the edits of a script's project, so that a finished run is not taken for the result of an edited one.
+"""Record a script in its run folder, and refuse the finished run of an edited one."""
 
-A script records what it imports and reads in a journal. Its launcher adds the command, and the files that this names.
-"""
-
-import hashlib
 import json
 import os
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -15,25 +10,29 @@ from typing import Final
 import click
 
 from isles.ops.run_dir import RunFolder, atomic_write
-from isles.proto.errors import ConfigError, printable
-from isles.proto.observability.script_journal import (
+from isles.proto.errors import ConfigError
+from isles.workers.learner.comm.harmless_text import shown_words, words_of
+from isles.workers.tracking.edits import (
+    edits_text,
+    find_edits,
+    forget_edits,
+    is_code,
+    observed_edits,
+    refusal_of_edits,
+    script_digests,
+)
+from isles.workers.tracking.used_files import (
     CODE_SUFFIXES,
     CONFIG_SUFFIXES,
     FORGOTTEN,
-    OUTPUT,
-    append_entries,
     file_digest,
     journal_in,
-    read_states,
+    record_states,
 )
-from isles.workers.learner.comm.harmless_text import shown_words, words_of
 
 VERSION_FILE: Final = "last-script.json"
 DIRECTORY_FILE: Final = "script-directory"
 """Holds the folder of the last start. A command such as a console script also works in any other."""
-COMMAND: Final = ""
-"""The key of the command's digest. The other keys are paths. A command may hold a secret, so it is not stored."""
-NAMES_SHOWN: Final = 3
 
 
 @contextmanager
@@ -47,13 +46,13 @@ def recording_script(command: Sequence[str], folder: RunFolder) -> Iterator[None
     before = script_digests(command)
     folder.write_command(hinted_command(command))
     atomic_write(folder.logs / DIRECTORY_FILE, json.dumps(os.getcwd()))
-    atomic_write(folder.logs / VERSION_FILE, json.dumps({key: before[key] for key in before if _is_code(key)}))
+    atomic_write(folder.logs / VERSION_FILE, json.dumps({key: before[key] for key in before if is_code(key)}))
     yield
-    kept = {key: value for key, value in before.items() if _is_code(key) or file_digest(key) == value}
+    kept = {key: value for key, value in before.items() if is_code(key) or file_digest(key) == value}
     atomic_write(folder.logs / VERSION_FILE, json.dumps(kept))
     edits = observed_edits(journal_in(folder.logs))
     outputs = (name for name in edits if not name.endswith(CODE_SUFFIXES + CONFIG_SUFFIXES))
-    append_entries(journal_in(folder.logs), ((name, FORGOTTEN) for name in outputs))
+    record_states(journal_in(folder.logs), ((name, FORGOTTEN) for name in outputs))
 
 
 def hinted_command(command: Sequence[str]) -> list[str]:
@@ -85,66 +84,3 @@ def check_unchanged(command: Sequence[str], folder: RunFolder) -> None:
         raise ConfigError(
             f"The run in {folder.path} has finished, and {text}. To train a new model, use another --run-dir."
         )
-
-
-def refusal_of_edits(edits: Sequence[str]) -> str:
-    """Decide on a finished run whose project has these edits. Return why it is refused, or else an empty string."""
-    if not edits:
-        return ""
-    return (
-        f"{edits_text(edits)} since. Its model is the earlier script's. To train it on with the edit, raise its budget "
-        "with --tokens, which counts the steps of learner.steps, or the examples of all learner.epochs"
-    )
-
-
-def find_edits(
-    recorded: Mapping[str, str], digests: Mapping[str, str], journal: Path, directory: Path = Path()
-) -> list[str]:
-    """Return the keys of what has changed. A missing file has not: data may go, and code goes only with another edit.
-
-    Args:
-        recorded: The `script_digests` of the last start. Those of 0.13.0 also have the imported files.
-        digests: Those of this start.
-        journal: The run's journal.
-        directory: Where to look for a file that the present folder lacks.
-    """
-    observed = read_states(journal)
-    named = {key: value for key, value in recorded.items() if observed.get(os.path.relpath(key or ".")) != OUTPUT}
-    edits = [key for key, value in named.items() if (digests.get(key) or _digest_in(key, directory) or value) != value]
-    return list(dict.fromkeys([*edits, *observed_edits(journal, directory)]))
-
-
-def observed_edits(journal: Path, directory: Path = Path()) -> list[str]:
-    """Return the files that differ from what the scripts last imported or read."""
-    inputs = {name: state for name, state in read_states(journal).items() if state not in (OUTPUT, FORGOTTEN)}
-    return [name for name, state in inputs.items() if _digest_in(name, directory) not in (None, state)]
-
-
-def forget_edits(journal: Path) -> list[str]:
-    """Accept the edits, and return them. Call it before a script starts, which records the files that it still uses."""
-    edits = observed_edits(journal)
-    append_entries(journal, ((name, FORGOTTEN) for name in edits))
-    return edits
-
-
-def edits_text(edits: Sequence[str]) -> str:
-    if COMMAND in edits:
-        return "the command after `--` has changed"
-    more = f" and {len(edits) - NAMES_SHOWN} more" if len(edits) > NAMES_SHOWN else ""
-    return printable(f"{', '.join(edits[:NAMES_SHOWN])}{more} {'has' if len(edits) == 1 else 'have'} changed")
-
-
-def script_digests(command: Sequence[str]) -> dict[str, str]:
-    """Hash the command, and the files that it names. Its program counts only as a script, since Python is upgraded."""
-    words = (*command[1:], *re.split(r"""[\s"';]+""", " ".join(command[1:])))  # as after `sh -c`
-    names = (*(word for word in command[:1] if _is_code(word)), *(word.rpartition("=")[2] for word in words))
-    files = {str(Path(name)): digest for name in names if (digest := file_digest(name))}
-    return {COMMAND: hashlib.sha256(json.dumps(list(command)).encode()).hexdigest(), **files}
-
-
-def _digest_in(name: str, directory: Path) -> str | None:
-    return file_digest(name) or file_digest(directory / name)
-
-
-def _is_code(key: str) -> bool:
-    return key == COMMAND or key.endswith(CODE_SUFFIXES)

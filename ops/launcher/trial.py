@@ -34,7 +34,6 @@ from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.host_settings import hosts_of
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.launcher.launch import commands, device_variables, key_names
-from isles.ops.launcher.mirror import WorkingDirectory
 from isles.ops.launcher.prepare import Preparation, derived_keys, prepare
 from isles.ops.launcher.remote_workers import QUIT_SECONDS, RemoteWorker
 from isles.ops.launcher.resolve import StartRequest, resolve_run
@@ -58,6 +57,7 @@ from isles.proto.run.record import RunRecord
 from isles.proto.runtime.file_locks import wait_for_lock
 from isles.proto.transport.address import Address
 from isles.workers.learner.session.trial_report import NO_BARRIER, TRIAL_VARIABLE, TrialReport
+from isles.workers.tracking.working_directory import WorkingDirectory
 from isles.workers.trainer.training.run_task import task_kind
 
 QUIET_VARIABLES: Final = {"WANDB_MODE": "disabled"}

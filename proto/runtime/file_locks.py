@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
+WORKER_LOCK: Final = "worker.lock"
+"""The file that a worker locks in its checkpoint folder. It also marks a folder as one."""
 NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP})
 """Error numbers of file systems that do not support locks."""
 PROBE_SECONDS: Final = 0.005

@@ -118,7 +118,7 @@ def test_a_script_that_takes_no_step_is_quoted(project, capsys, program, text):
 
 @pytest.mark.parametrize("path", ["../beside.txt", ".hidden/model.pt", "large.pt", "{project}/settings.txt"])
 def test_a_script_cannot_overwrite_a_file_and_is_told_so(project, capsys, monkeypatch, path):
-    monkeypatch.setattr("isles.ops.hosts.bootstrap.OWN_COPY_BYTES", 4096)
+    monkeypatch.setattr("isles.workers.tracking.working_directory.COPIED_BYTES_MAX", 4096)
     (project / ".hidden").mkdir()
     (file := project / path.format(project=project)).write_text("trained")
     program = f"open({path.format(project=project)!r}, 'w')"

@@ -23,7 +23,7 @@ from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER, UsageError
 from isles.proto.run.ids import Name, Token, assigned_id_base, is_name
 from isles.proto.runtime.atomic_files import atomic_write
-from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
+from isles.proto.runtime.file_locks import NO_LOCKS, WORKER_LOCK, try_lock
 from isles.proto.runtime.private_folders import make_private
 
 HOST_CHARACTERS_MAX: Final = 48
@@ -31,8 +31,6 @@ HOST_CHARACTERS_MAX: Final = 48
 
 SLOTS_MAX: Final = 1024
 """Limit of unnamed workers per checkpoint folder."""
-
-LOCK_NAME: Final = "worker.lock"
 
 SLOT_PREFIX: Final = "_given-"
 """Prefix of the folders for broker-assigned IDs. No valid learner ID starts with it."""
@@ -244,7 +242,7 @@ def host_name(host: str) -> str:
 def _try_lock(name: str, folder: Path) -> IdentityLock | None:
     try:
         make_private(folder)
-        descriptor = os.open(folder / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(folder / WORKER_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise UsageError(
             f"The checkpoint folder {folder} cannot be written ({error.strerror}). Choose another with "

@@ -11,7 +11,7 @@ from importlib.metadata import version
 import pytest
 
 from isles.ops.cli.main import run as run_command
-from isles.proto.observability.script_journal import journal_in, read_states
+from isles.workers.tracking.used_files import journal_in, read_states
 from support.data_server import DataServer
 from support.manual import ROOT, readme_commands
 from support.wait import WAIT_SECONDS

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from contextlib import contextmanager
 
-from isles.proto.observability import script_observer
+from isles.workers.tracking import observer
 
 MODULES = """
 isles.ops.cli.main isles.ops.cli.services isles.ops.cli.up isles.ops.cli.export isles.ops.cli.status
@@ -113,8 +113,8 @@ class Libraries:
         sys.modules["numpy"].random.seed()
         sys.modules["torch"].default_generator.seed()
         sys.modules["sitecustomize"].run_prelude()
-        if script_observer.JOURNAL_VARIABLE in os.environ and "isles" in sys.modules:  # as its import would have done
-            script_observer.start(imported=())
+        if observer.JOURNAL_VARIABLE in os.environ and "isles" in sys.modules:  # as its import would have done
+            observer.start(imported=())
 
     def _shadowed(self, folders):
         others = [folder for folder in folders if folder not in self._own_folders]

@@ -16,7 +16,7 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
-from isles.proto import startup
+from isles.workers.tracking import startup
 from support.fork_server.client import Client
 from support.fork_server.preload import Libraries
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.proto.config.credentials import REDACTED, is_secret_argument
-from isles.proto.observability.script_journal import CONFIG_SUFFIXES
 from isles.workers.learner.comm.harmless_text import shown_value, words_of
+from isles.workers.tracking.used_files import CONFIG_SUFFIXES
 
 FILE_PREFIX: Final = "file."
 """Precedes the path in the key of a file's digest."""

@@ -12,11 +12,11 @@ from torch.optim import Optimizer
 from isles.proto.config.credentials import REDACTED, is_secret_argument, redact_argument
 from isles.proto.errors import printable
 from isles.proto.messages import SCRIPT_TEXT_MAX
-from isles.proto.observability.script_observer import observer
 from isles.workers.learner.comm.file_settings import FILE_PREFIX, code_words, file_settings
 from isles.workers.learner.comm.harmless_text import shown_words, words_of
 from isles.workers.learner.optimizers.adapter import is_wrapper, nested_optimizers
 from isles.workers.learner.optimizers.declared_settings import DeclaredSettings
+from isles.workers.tracking.observer import observer
 
 OWN_SETTINGS_MAX: Final = 128
 """Of the command and the optimizers. With the limits for files, this stays within `SCRIPT_SETTINGS_MAX`."""

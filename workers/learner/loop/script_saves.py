@@ -19,13 +19,13 @@ from typing import Any
 
 from torch import nn
 
-from isles.proto.observability.script_observer import is_called_by_isles
 from isles.workers.learner import private_names
 from isles.workers.learner.checks.module_hook import uncopied
 from isles.workers.learner.engine import Engine
 from isles.workers.learner.loop.replaced_files import ReplacedFiles, Save, is_model_file
 from isles.workers.learner.loop.save_turns import SaveTurns
 from isles.workers.learner.session.startup import default_log
+from isles.workers.tracking.observer import is_called_by_isles
 
 _thread = threading.local()
 """Has the `saves` of the thread's last learner. They outlast it, since a script may save after its `with` block."""

@@ -7,8 +7,8 @@ import pytest
 
 from isles.ops.compose import links as links_module
 from isles.ops.compose.links import InputLinks
-from isles.ops.launcher.mirror import WorkingDirectory
 from isles.proto.errors import UsageError
+from isles.workers.tracking.working_directory import WorkingDirectory
 
 HOST = {"HOST_PWD": "/people/me/isles", "HOST_HOME": "/people/me", "HOST_INPUT_DIR": "../lab"}
 

@@ -7,9 +7,9 @@ from importlib.metadata import version
 import pytest
 
 from isles.ops.compose.requirements import install, remove_unused
-from isles.ops.launcher.mirror import WorkingDirectory
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import make_logger
+from isles.workers.tracking.working_directory import WorkingDirectory
 from support.packages import write_editable_project, write_wheel
 
 pytestmark = pytest.mark.long

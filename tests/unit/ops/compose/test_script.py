@@ -1,4 +1,4 @@
-"""A script's command, requirements and working directory under Compose."""
+"""A script's command and variables under Compose."""
 
 import os
 
@@ -7,8 +7,6 @@ import pytest
 from isles.ops.compose import script
 from isles.ops.compose.env import forwarded_values, unused_variables
 from isles.ops.compose.flags import parse_flags
-from isles.ops.launcher import mirror as mirror_module
-from isles.ops.launcher.mirror import WorkingDirectory
 from isles.proto.errors import ConfigError
 
 
@@ -52,23 +50,3 @@ def test_a_script_sees_one_gpu_and_its_share_of_the_cores(monkeypatch, rank, gpu
     monkeypatch.setattr(os, "execvpe", lambda _program, _words, variables: seen.update(variables))
     script.execute(["python"])
     assert (seen["CUDA_VISIBLE_DEVICES"], seen["OMP_NUM_THREADS"], "LOCAL_RANK" in seen) == (gpu, "3", False)
-
-
-def test_the_working_directory_follows_the_input_and_keeps_what_the_script_wrote(tmp_path, monkeypatch):
-    monkeypatch.setattr(mirror_module, "ENTRIES_MAX", 2)
-    source = tmp_path / "input"
-    for name in ("train.py", "old.py", "out/model.pt", "rows/1", "rows/2", "rows/3", ".git/HEAD"):
-        (source / name).parent.mkdir(parents=True, exist_ok=True)
-        (source / name).write_text("first")
-    (source / "empty").mkdir()
-    work = WorkingDirectory(source, tmp_path / "work", source).update()
-    assert {path.name for path in work.iterdir() if path.is_symlink()} == {"rows", ".git"}
-    for name in ("out/model.pt", "empty/log"):
-        (work / name).write_text("trained")
-
-    (source / "train.py").write_text("edited")
-    (source / "old.py").unlink()
-    assert WorkingDirectory(source, tmp_path / "work", source).update() == work
-    texts = [(work / name).read_text() for name in ("train.py", "out/model.pt", "empty/log", "rows/3")]
-    assert texts == ["edited", "trained", "trained", "first"]
-    assert ((work / "old.py").exists(), (source / "out/model.pt").read_text()) == (False, "first")

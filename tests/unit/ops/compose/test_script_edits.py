@@ -6,10 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from isles.ops.compose.script_edits import edits_since, journal_of, last_edit
+from isles.ops.compose.script_edits import edits_since, journal_of
 from isles.ops.compose.share import Script
-from isles.proto.observability.script_journal import append_entries, file_digest
 from isles.workers.learner.comm.file_settings import reported_digest
+from isles.workers.tracking.edits import last_edit
+from isles.workers.tracking.used_files import file_digest, record_states
 
 
 @pytest.fixture
@@ -23,7 +24,7 @@ def test_an_ended_script_gets_one_new_version_for_each_edit(config, tmp_path):
     (journal := journal_of(tmp_path, "store")).parent.mkdir()
     versions = [last_edit(journal)]
     for text in ("rate: 2", "rate: 1"):
-        append_entries(journal, [(config.name, file_digest(config))])
+        record_states(journal, [(config.name, file_digest(config))])
         versions.append(last_edit(journal))
         config.write_text(text)
         versions.append(last_edit(journal))

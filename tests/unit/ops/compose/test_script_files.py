@@ -10,9 +10,9 @@ import pytest
 from isles.ops.compose import script_files
 from isles.ops.compose.script_files import ScriptFiles
 from isles.ops.follow.result_folder import RUN_MARK, ResultFolder, RunMark
-from isles.ops.launcher.mirror import PROJECT_JOURNAL, WorkingDirectory
 from isles.proto.errors import UsageError
 from isles.workers.learner.privacy.ledger import LedgerContent
+from isles.workers.tracking.working_directory import PROJECT_JOURNAL, WorkingDirectory
 
 LOW, HIGH = RunMark(store="1", name="low"), RunMark(store="2", name="high")
 

@@ -9,7 +9,7 @@ from isles.ops.hosts.messages import LOG_BYTES_MAX, AgentReport, Cursor, Job
 from isles.ops.run_dir import RunFolder
 from isles.ops.tail.records import parse_record
 from isles.proto.observability import rotation
-from isles.proto.observability.script_journal import journal_in
+from isles.workers.tracking.used_files import journal_in
 
 HOST = Host("us", "gpu1")
 JOB = Job(

@@ -12,7 +12,7 @@ from isles.ops.run_dir import RunFolder
 from isles.proto.observability.declaration import FILE_VARIABLE, declare
 from isles.proto.observability.disclosure import WITHHELD, DataUse
 from isles.proto.observability.logs import make_logger
-from isles.proto.observability.script_journal import append_entries, journal_in
+from isles.workers.tracking.used_files import journal_in, record_states
 
 ROW = "Ann Lee, 54"
 SHARED = "import isles; isles.Learner(model, optimizer)"
@@ -53,7 +53,7 @@ def test_only_the_names_of_events_and_errors_leave(site, is_declared):
     host.logger.warning("data.warning", text=ROW, place=ROW)
     host.logger.warning(ROW)
     host.logger.error("process.failed", error="KeyError", text=ROW, exception=ROW)
-    append_entries(journal_in(host.folder.logs), [("train.py", "ab"), (f"{ROW}.txt", "cd")])
+    record_states(journal_in(host.folder.logs), [("train.py", "ab"), (f"{ROW}.txt", "cd")])
     sent = host.sent(is_final=True)
     assert "Ann" not in str(sent)
     assert [(one["event"], one.get("text")) for one in map(json.loads, sent[0].splitlines())] == [

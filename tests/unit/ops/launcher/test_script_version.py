@@ -8,17 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.launcher.script_version import (
-    VERSION_FILE,
-    check_unchanged,
-    hinted_command,
-    recording_script,
-    script_digests,
-)
+from isles.ops.launcher.script_version import VERSION_FILE, check_unchanged, hinted_command, recording_script
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError
-from isles.proto.observability.script_journal import file_digest, journal_in, observing_variables, read_states
-from isles.proto.observability.script_observer import FOLDER_FILES_MAX
+from isles.workers.tracking.edits import script_digests
+from isles.workers.tracking.observer import FOLDER_FILES_MAX
+from isles.workers.tracking.used_files import file_digest, journal_in, observing_variables, read_states
 from support.wait import WAIT_SECONDS
 
 pytestmark = pytest.mark.cold_start

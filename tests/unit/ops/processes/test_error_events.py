@@ -12,7 +12,7 @@ from isles.ops.processes.output import OutputRelay
 from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.observability.logs import ListLogger
-from isles.proto.observability.script_journal import journal_in, observing_variables
+from isles.workers.tracking.used_files import journal_in, observing_variables
 from support.wait import until
 
 NOISE = """

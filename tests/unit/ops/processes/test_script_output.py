@@ -16,8 +16,8 @@ from isles.ops.processes.supervise import ProcessSupervisor, Supervised
 from isles.ops.processes.worker_script import WorkerScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.observability.logs import ListLogger
-from isles.proto.observability.script_journal import observing_variables
 from isles.workers.learner.session.startup import default_log
+from isles.workers.tracking.used_files import observing_variables
 from support.wait import until
 
 EVENT = {"timestamp": "now", "level": "info", "event": "validation.reported"}

@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from isles.proto.messages import Report, pack
-from isles.proto.observability.script_observer import Observer
 from isles.workers.learner.comm.script_settings import script_settings
+from isles.workers.tracking.observer import Observer
 
 
 @pytest.fixture

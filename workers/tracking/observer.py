@@ -15,14 +15,14 @@ from types import CodeType, FrameType, ModuleType
 from typing import Any, Final
 
 from isles.proto.observability import exit_error
-from isles.proto.observability.script_journal import (
+from isles.workers.tracking.used_files import (
     CONFIG_SUFFIXES,
     DIRECTORY_VARIABLE,
     JOURNAL_VARIABLE,
     OUTPUT,
-    append_entries,
     file_digest,
     read_states,
+    record_states,
 )
 
 TEXT_BYTES_MAX: Final = 1 << 20
@@ -165,7 +165,7 @@ class Observer:
         if state is not None and self._states.get(name := self._name_of(path)) != OUTPUT:
             self._states[name] = state
             if self._journal is not None:
-                append_entries(self._journal, [(name, state)])
+                record_states(self._journal, [(name, state)])
 
 
 def _is_installed(path: str) -> bool:

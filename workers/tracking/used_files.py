@@ -1,17 +1,17 @@
-"""The journal of the files that a run's scripts have used. Each line is a JSON pair of a path and its state.
+"""The journal of the files that a run's scripts have used, with the state of each.
 
 A path is relative to the folder in which the script was started. Its state is a digest, `OUTPUT` or `FORGOTTEN`.
 """
 
 import hashlib
-import json
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from isles.proto import startup
+from isles.workers.tracking import startup
+from isles.workers.tracking.journal import append_journal, read_journal
 
 JOURNAL_VARIABLE: Final = "SCRIPT_JOURNAL"
 """The package `isles` looks for it when it is imported."""
@@ -49,31 +49,17 @@ def file_digest(path: Path | str) -> str | None:
     return None
 
 
-def journal_text(entries: Iterable[tuple[str, str]]) -> str:
-    return "".join(json.dumps(entry) + "\n" for entry in entries)
-
-
-def parse_journal(text: str) -> Iterator[tuple[str, str]]:
-    """Yield the entries. A full disk may have cut a line, and a host may have sent anything."""
-    for line in text.splitlines():
-        with suppress(ValueError, RecursionError):
-            match json.loads(line):
-                case [str(name), str(state)] if name:
-                    yield name, state
-
-
-def append_entries(journal: Path, entries: Iterable[tuple[str, str]]) -> None:
-    """Append to a journal that several processes may share. A failure must not stop the training."""
-    if text := journal_text(entries):
-        with suppress(OSError), journal.open("ab", buffering=0) as file:
-            file.write(text.encode())
+def record_states(journal: Path, entries: Iterable[tuple[str, str]]) -> None:
+    """Append to the journal. A failure must not stop the training."""
+    with suppress(OSError):
+        append_journal(journal, entries)
 
 
 def read_states(journal: Path) -> dict[str, str]:
     """Return the last state of each file."""
     states: dict[str, str] = {}
     with suppress(OSError):
-        for name, state in parse_journal(journal.read_text(encoding="ascii", errors="replace")):
+        for name, state in read_journal(journal):
             if states.get(name) != OUTPUT:
                 states[name] = state
     return states

@@ -1,0 +1,6 @@
+"""Track the user's project: which files a script uses and writes, and which of them have been edited since.
+
+A launcher puts `startup` on a script's path. That starts an `observer`, which records the `used_files` in a `journal`.
+The next start compares them with the project to find `edits`. Under Compose and in a trial, the script runs in a
+`working_directory`, which keeps its files apart from the project's.
+"""
