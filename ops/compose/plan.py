@@ -1,12 +1,15 @@
 """`docker compose run --rm plan`: `isles plan` for the run that `.env` describes. It uses no volume of a run."""
 
 import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import click
 
+from isles.ops.cli.main import run
+from isles.ops.compose import mounts
 from isles.ops.compose.flags import SCRIPT_KEYS, Flags
 from isles.ops.compose.requirements import install
 from isles.ops.compose.share import Share
@@ -14,6 +17,7 @@ from isles.ops.launcher.sandbox import EVERYWHERE, FLAG
 from isles.ops.processes import landlock
 from isles.ops.processes.child_process import THREAD_VARIABLES
 from isles.proto.config.loader import variable_name
+from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import Logger, SilentLogger
 from isles.proto.observability.printed_errors import ERROR_PREFIX
 from isles.workers.tracking.working_directory import WorkingDirectory
@@ -43,6 +47,16 @@ def share_of_plan(flags: Flags) -> Share:
         region = worker.removesuffix("-0")
         share.words += [f"--set=worker.{region}-{n}.{name}={value}" for n in range(flags.regions[region])]
     return share
+
+
+def run_plan(given: Sequence[str], logger: Logger) -> NoReturn:
+    """Run `isles plan` with the share that `keys` has written, and with the user's own flags."""
+    if (share := Share.read(mounts.KEYS_DIR)).refusal:
+        raise ConfigError(share.refusal)
+    if mounts.DATA_DIR.is_dir():
+        os.environ["DATA_DIR"] = str(mounts.DATA_DIR)
+    work = WorkingDirectory(mounts.INPUT_DIR, mounts.ROOT / "tmp/plan", mounts.input_folder())
+    sys.exit(run(enter_plan(share, given, work, logger)))
 
 
 def enter_plan(share: Share, given: Sequence[str], work: WorkingDirectory, logger: Logger) -> list[str]:

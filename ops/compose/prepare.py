@@ -1,4 +1,4 @@
-"""The Compose service `prepare`: check the inputs, and change the stored run, or create one if no worker here will."""
+"""For the service `prepare`: check the inputs, and change the stored run, or create one if no worker here will."""
 
 import json
 from collections.abc import Mapping, Sequence

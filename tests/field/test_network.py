@@ -50,7 +50,7 @@ ADVICE = "Check that it is running and that its three ports"
 
 LISTENERS = {
     "ops/dashboard/service.py": "the dashboard's HTTP port, which no training process needs",
-    "ops/compose/container.py": "the port of a relay that waits for its region's first worker",
+    "ops/compose/idle_relay.py": "the port of a relay that waits for its region's first worker",
     "ops/compose/progress.py": "a Unix socket in a volume of the project, in a container without a network",
     "ops/chaos/proxy.py": "proxies that emulate a bad network",
     "ops/launcher/rank_group.py": "reserves a loopback port for the rendezvous of one worker's ranks",

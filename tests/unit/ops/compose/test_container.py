@@ -6,9 +6,10 @@ import sys
 
 import pytest
 
-from isles.ops.compose import container
-from isles.ops.compose.container import Slots, main
+from isles.ops.compose import container, mounts
+from isles.ops.compose.container import main
 from isles.ops.compose.share import Share
+from isles.ops.compose.slots import Slots
 from isles.proto.runtime import cores
 from support.wait import WAIT_SECONDS, until
 
@@ -19,16 +20,16 @@ def twelve_core_container(monkeypatch, tmp_path):
     monkeypatch.setattr(os, "environ", {"REPLICAS": "1 1", "ISLES_WORKER__THREADS": "", "SUPERVISED": "1"})
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(12)), raising=False)
     monkeypatch.setattr(cores, "cgroup_quota", lambda: float("inf"))
-    monkeypatch.setattr(container, "KEYS_DIR", tmp_path)
-    monkeypatch.setattr(container, "INPUT_DIR", tmp_path)
-    monkeypatch.setattr(container, "SLOTS_DIR", tmp_path)
+    monkeypatch.setattr(mounts, "KEYS_DIR", tmp_path)
+    monkeypatch.setattr(mounts, "INPUT_DIR", tmp_path)
+    monkeypatch.setattr(mounts, "SLOTS_DIR", tmp_path)
     monkeypatch.setattr(container, "run", lambda _: 0)
 
 
 @pytest.mark.parametrize(("command", "folder"), [("keys", "."), ("evaluate", "view")])
 def test_only_the_service_that_updates_the_view_of_the_input_works_outside_it(command, folder, tmp_path, monkeypatch):
     (tmp_path / "view").mkdir()
-    monkeypatch.setattr(container, "INPUT_VIEW", tmp_path / "view")
+    monkeypatch.setattr(mounts, "INPUT_VIEW", tmp_path / "view")
     main([command])
     assert (tmp_path / folder).samefile(".")
 

@@ -9,7 +9,7 @@ import pytest
 from isles.ops.cli import up
 from isles.ops.cli.main import run
 from isles.ops.cli.options import SettingOption, load_config
-from isles.ops.compose import container
+from isles.ops.compose import container, mounts
 from isles.ops.compose import flags as compose_flags
 from isles.ops.compose.env import dropped_text, hide_file, unused_variables
 from isles.ops.compose.flags import parse_flags
@@ -215,8 +215,8 @@ def test_a_region_without_workers_needs_no_data():
 
 def test_keys_reports_without_values_and_delivers_nothing_after_an_error(monkeypatch, tmp_path, capsys):
     for name in ("INPUT_DIR", "PROJECT_DIR", "KEYS_DIR"):
-        monkeypatch.setattr(container, name, tmp_path)
-    monkeypatch.setattr(container, "ENV_MASK", tmp_path / "mask")
+        monkeypatch.setattr(mounts, name, tmp_path)
+    monkeypatch.setattr(mounts, "ENV_MASK", tmp_path / "mask")
     (tmp_path / ".env").write_text("SEED=8675309")
     os.environ.update(REGIONS="us=1", FLAGS="--tokens")
     assert container.main(["keys", "deliver", f"--keys={tmp_path}/broker", "outer=outer"]) == 2

@@ -8,8 +8,9 @@ import torch
 import torch._dynamo  # before a test pretends to have GPUs
 from unit.ops.compose.test_container import twelve_core_container  # noqa: F401 - fixture
 
-from isles.ops.compose.container import Slots, main
+from isles.ops.compose.container import main
 from isles.ops.compose.flags import parse_flags
+from isles.ops.compose.slots import Slots
 from isles.workers.trainer.training.device_memory import neighbours
 
 

@@ -14,7 +14,7 @@ from isles.brokers.core.ledger import STORE_NAME
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.store.places import lock_store
 from isles.ops.admin.reconfigure import read_record, write_record
-from isles.ops.compose import container
+from isles.ops.compose import container, mounts
 from isles.ops.compose.flags import parse_flags
 from isles.ops.compose.next_run import RunVolumes
 from isles.ops.compose.prepare import prepare_next, stated_settings
@@ -190,7 +190,7 @@ def test_a_failed_export_does_not_block_the_next_run_and_names_a_command_that_wo
     words = unfinished.logger.warning.call_args.kwargs["text"].partition(" prepare ")[2].replace(" /", " ").split()
     Path("data").symlink_to(unfinished.store)
     for name, path in {"STORE_DIR": "data", "RESULT_DIR": "results", "INPUT_DIR": ".", "KEYS_DIR": "."}.items():
-        monkeypatch.setattr(container, name, Path(path))
+        monkeypatch.setattr(mounts, name, Path(path))
     monkeypatch.setattr(os, "umask", lambda _: 0o022)
     with patch.dict(os.environ, ISLES_TASK__MODEL="./of-the-next-run"):
         assert container.main(words) == 0

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from isles.ops.compose import container
+from isles.ops.compose import container, mounts
 from isles.ops.compose.share import Share
 from isles.proto.errors import ConfigError
 
@@ -12,7 +12,7 @@ from isles.proto.errors import ConfigError
 @pytest.mark.parametrize("has_started", [False, True])
 @pytest.mark.parametrize("error", [None, ConfigError, RuntimeError])
 @pytest.mark.parametrize(
-    ("command", "check"), [("keys", "_deliver_flags"), ("prepare", "_prepare"), ("region", "_deliver_region")]
+    ("command", "check"), [("keys", "deliver_flags"), ("prepare", "prepare_start"), ("region", "deliver_region")]
 )
 def test_only_a_failure_after_an_earlier_start_says_so(
     command, check, error, has_started, tmp_path, monkeypatch, capsys
@@ -23,13 +23,10 @@ def test_only_a_failure_after_an_earlier_start_says_so(
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("REGIONS", "")
-    for name, value in {
-        check: work,
-        "run": lambda _: 0,
-        "KEYS_DIR": tmp_path,
-        "LAST_SETTINGS": tmp_path / "relay",
-    }.items():
-        monkeypatch.setattr(container, name, value)
+    monkeypatch.setattr(container, check, work)
+    monkeypatch.setattr(container, "run", lambda _: 0)
+    monkeypatch.setattr(mounts, "KEYS_DIR", tmp_path)
+    monkeypatch.setattr(mounts, "LAST_SETTINGS", tmp_path / "relay")
     if has_started:
         (tmp_path / "relay").mkdir()
         Share().write(tmp_path / "relay")

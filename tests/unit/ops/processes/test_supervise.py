@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from isles.ops.compose import container
+from isles.ops.compose import container, mounts
 from isles.ops.exit_codes import HOPELESS_CODES
 from isles.ops.processes.child_process import isles_command
 from support.wait import WAIT_SECONDS, until
@@ -82,7 +82,7 @@ def test_the_entry_point_of_compose_exits_without_its_gpu(tmp_path, monkeypatch)
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr("isles.ops.processes.supervise.GPU_PAUSE_SECONDS", 0)
-    monkeypatch.setattr(container, "FINISHED_FILE", tmp_path / "finished")
+    monkeypatch.setattr(mounts, "FINISHED_FILE", tmp_path / "finished")
     monkeypatch.setattr(container, "CONTAINER_ENTRY", ["sh", "-c", "exit 13", "isles"])
     assert container.main(["worker", "--key=missing.key"]) == 13
 
