@@ -1,38 +1,25 @@
 """`isles plan`: predict whether a run pays, and the hardware that it needs."""
 
-import math
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
-lazy from rich.text import Text
 
-from isles.ops.cli.extras import require
 from isles.ops.cli.options import SettingOption, setting_options, settings_command
-from isles.ops.cli.plan_trial import SECTION, plan_trial, trial_options, with_measured_rates
+from isles.ops.cli.plan_trial import SECTION, plan_trial, trial_options
 from isles.ops.cli.up import ScriptCommand
 from isles.ops.planning.capacity.settings import PlanSettings
-from isles.ops.planning.payoff.fleet import Fleet, fleet_of_flags
-from isles.ops.settings import UpSettings, section_models
-from isles.proto.config.loader import Override, parse_count, resolve
+from isles.ops.planning.payoff.fleet import fleet_of_flags
+from isles.proto.config.loader import Override
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import UsageError
-from isles.proto.rules.automatic import AUTOMATIC, without_fixed
-from isles.proto.rules.sizing import choose_num_fragments
-from isles.proto.run.record import Scalar, SyncSettings
-from isles.workers.learner.settings import WorkerSettings, parse_memory
+from isles.proto.run.record import Scalar
+from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.tasks.settings import TaskSettings
-lazy from isles.ops.format import make_console
-lazy from isles.ops.planning.capacity import report
-lazy from isles.ops.planning.capacity.forecast import with_choices
-lazy from isles.ops.planning.capacity.gpu import GpuPlan, plan_gpu
-lazy from isles.ops.planning.capacity.plot import draw
-lazy from isles.ops.planning.capacity.pretrained import planned_task, with_model
-lazy from isles.ops.planning.payoff.answer import answer_json, answer_lines
-lazy from isles.ops.planning.payoff.estimate import estimate
+lazy from isles.ops.cli.plan_flags import plan_flags
+lazy from isles.ops.cli.plan_output import print_plan
 lazy from isles.ops.terminal.plotting import check_plot
 
 EXIT_DOES_NOT_FIT: Final = 1
@@ -57,8 +44,6 @@ TRAINING_HEADING: Final = "Training, as in `isles up` (need --model or a trial)"
 
 DETAILED: Final = frozenset((*GROUPS["Synchronisation"], *GROUPS["Targets and cost"])) - {"days"}
 """Without a trial, these settings ask for the details, since most show only there."""
-NUM_TENSORS: Final = 256
-"""Assumed for the fragments of a model of which only the size is known."""
 
 TEXT: Final = """Predict whether a run pays: its time, that of one machine, and the speed-up at equal loss.
 
@@ -141,91 +126,9 @@ def _run(
             raise UsageError(f"{flag} plans without a trial. Leave it out, or the script and the flags of `isles up`.")
         fleet = plan_trial(stated, source, config_file, assignments, script, allowed_writes)
     else:
-        settings, gpu = _plan_flags(stated, source, parameters, gpu_memory, measure=measure)
+        settings, gpu = plan_flags(stated, source, parameters, gpu_memory, measure=measure)
         fleet, given = fleet_of_flags(settings), {one.key.removeprefix(f"{SECTION}.") for one in stated}
         shows_sites = gpu is None or measure or details or not given.isdisjoint(PlanSettings.model_fields)
         details |= not (model or parameters) or not given.isdisjoint(DETAILED)
-    _print(fleet, gpu, plot, is_json=is_json, shows_sites=shows_sites, details=details)
+    print_plan(fleet, gpu, plot, is_json=is_json, shows_sites=shows_sites, details=details)
     return EXIT_DOES_NOT_FIT if gpu and not gpu.fits else 0
-
-
-def _plan_flags(
-    stated: Sequence[Override],
-    source: Mapping[str, Scalar],
-    parameters: str | None,
-    gpu_memory: str | None,
-    *,
-    measure: bool,
-) -> tuple[PlanSettings, GpuPlan | None]:
-    """Return the settings that the flags and the model's config give, and the plan for a GPU if its size is given."""
-    if any(one.key == "task.lora_rank" for one in stated):  # adapters are fp32, so --dtype is about the frozen weights
-        stated = [replace(one, key="task.dtype") if one.key == f"{SECTION}.dtype" else one for one in stated]
-    given = [one for one in stated if one.key.startswith(f"{SECTION}.")]
-    training, has_model = [one for one in stated if one not in given], source["model"] is not None
-    if not has_model and (training or gpu_memory):
-        raise UsageError(
-            f"{training[0].source.removeprefix('the flag ') if training else '--gpu-memory'} needs --model."
-        )
-    if parameters is not None:
-        given.append(Override(f"{SECTION}.parameters", str(parse_size(parameters)), "the flag --parameters"))
-    settings, gpu = resolve({SECTION: PlanSettings}, flags=given).section(SECTION, PlanSettings), None
-    is_published = not (has_model or parameters)
-    fixed = settings.model_fields_set | ({"interval_steps"} if is_published else set())
-    settings = settings.model_copy(update={"features": without_fixed(AUTOMATIC, fixed)})
-    if has_model:
-        settings, gpu = _plan_model(settings, source, training, gpu_memory)
-    elif parameters and "num_fragments" not in fixed:
-        sizes = [math.ceil(settings.parameters / NUM_TENSORS)] * NUM_TENSORS
-        settings = settings.model_copy(update={"num_fragments": choose_num_fragments(sizes, SyncSettings())})
-    return with_measured_rates(settings) if measure else settings, gpu
-
-
-def _plan_model(
-    settings: PlanSettings, source: Mapping[str, Scalar], training: Sequence[Override], gpu_memory: str | None
-) -> tuple[PlanSettings, GpuPlan | None]:
-    """Return `settings` with the model's sizes, and the plan for a GPU if its size is given."""
-    config = resolve(section_models(), known=("task", "worker", "up"), flags=training)
-    try:
-        gpu_bytes = parse_memory(gpu_memory or 0)
-    except ValueError:
-        gpu_bytes = 0
-    if gpu_memory is not None and not gpu_bytes:
-        raise UsageError(f"--gpu-memory {gpu_memory:.40} is not a size. Write it with its unit, such as 24GiB.")
-    require("torch", "transformers")
-    task = planned_task({**config.sections["task"].model_dump(exclude_unset=True), **source})
-    up = config.section("up", UpSettings)
-    worker = config.section("worker", WorkerSettings).model_copy(update={"parallel": up.parallel})
-    return with_model(settings, task), plan_gpu(task, worker, gpu_bytes, up.ranks) if gpu_bytes else None
-
-
-def _print(
-    fleet: Fleet, gpu: GpuPlan | None, plot: Path | None, *, is_json: bool, shows_sites: bool, details: bool
-) -> None:
-    found = estimate(fleet)
-    settings = with_choices(found.settings)
-    if is_json:
-        click.echo(
-            report.as_json(settings, answer=answer_json(fleet, found), **({"gpu": gpu.as_json()} if gpu else {}))
-        )
-    else:
-        parts = [*gpu.render(), *([""] if shows_sites else [])] if gpu else []
-        if shows_sites:
-            parts += map(Text, answer_lines(fleet, found))
-            parts += (
-                ["", *report.render(settings)] if details else ["", "For the hardware that it needs, add --details."]
-            )
-        else:
-            parts.append("For links, host memory, disk space and cost, add --sites N --details.")
-        console = make_console()
-        for part in parts:
-            console.print(part, soft_wrap=True)
-    if plot is not None:
-        draw(plot, settings)
-
-
-def parse_size(text: str) -> int:
-    """Parse `5B`, `350M` or `123456`. Raises UsageError for other forms."""
-    size = parse_count(text)
-    if size is None:
-        raise UsageError(f"--parameters {text:.40}: write it as 350M, 5B, 1.3T or a whole number")
-    return size

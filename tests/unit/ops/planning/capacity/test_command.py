@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from isles.ops.cli.main import run
-from isles.ops.cli.plan import parse_size
+from isles.ops.cli.plan_flags import parse_size
 from isles.proto.codec import encode
 from isles.proto.errors import UsageError
 from isles.proto.rules.sizing import bits_of
