@@ -17,7 +17,7 @@ from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.store import INCOMPLETE, Store
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.proto.errors import ConfigError, IslesError, StoreError, StoreLockedError, UsageError
-from isles.proto.runtime.extras import install_text
+from isles.proto.runtime.extras import not_installed
 
 try:
     from isles.brokers.store.cluster import schema
@@ -30,9 +30,7 @@ try:
     from isles.brokers.store.cluster.standbys import StandbyList
     from isles.brokers.store.cluster.upkeep import Upkeep
 except ModuleNotFoundError as missing:
-    raise ConfigError(
-        f"A store in PostgreSQL and S3 needs {missing.name}, which is not installed. Run {install_text('cluster')}."
-    ) from missing
+    raise not_installed(str(missing.name), "A store in PostgreSQL and S3", "cluster") from missing
 
 COMMAND_LEASE_SECONDS: Final = 10.0
 """Lease period of a command that writes to the store, and so the wait after such a command is killed."""

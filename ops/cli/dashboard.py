@@ -10,11 +10,11 @@ from typing import Final
 
 import click
 
-from isles.ops.cli.extras import require
 from isles.ops.cli.options import Number
 from isles.ops.cli.run_source import open_source, source_parameters
 from isles.ops.dashboard import DEFAULT_HOST, DEFAULT_PORT, LIBRARIES
 from isles.ops.processes import container_log
+from isles.proto.runtime.extras import require
 from isles.proto.transport.address import PORT_MAX
 lazy from isles.ops.admin.run_settings import public_settings
 lazy from isles.ops.dashboard.access import read_token

@@ -11,11 +11,11 @@ import click
 lazy from rich.text import Text
 
 from isles import __version__
-from isles.ops.cli.extras import require
 from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.advice import advised
+from isles.proto.runtime.extras import require
 from isles.proto.transport.address import DEFAULT_BROKER, Address, AnyAddress, WebSocketAddress
 lazy from isles.ops.doctor.device import examine_device
 lazy from isles.ops.doctor.findings import (

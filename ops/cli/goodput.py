@@ -16,12 +16,12 @@ from isles.ops.planning.goodput.scenario import CHIPS_MAX, LEARNERS_MAX, Scenari
 from isles.ops.planning.goodput.sweep import SECTION, Sweep, run_sweep
 from isles.proto.config.loader import Override, parse_count
 from isles.proto.errors import UsageError
-lazy from isles.ops.cli.extras import require
 lazy from isles.ops.format import make_console
 lazy from isles.ops.planning.goodput import report
 lazy from isles.ops.planning.goodput.plot import draw
 lazy from isles.ops.planning.goodput.results import Outcome
 lazy from isles.ops.terminal.plotting import check_plot
+lazy from isles.proto.runtime.extras import require
 
 SYSTEMS: Final[tuple[System, ...]] = ("data-parallel", "elastic", "decoupled")
 

@@ -67,10 +67,10 @@ lazy from isles.ops.cli import (
     tail,
     up,
 )
-lazy from isles.ops.cli.extras import missing_library
 lazy from isles.proto.config.credentials import redact
 lazy from isles.proto.errors import IslesError
 lazy from isles.proto.observability.logs import make_logger
+lazy from isles.proto.runtime.extras import missing_library
 lazy from isles.proto.runtime.platforms import require_posix
 
 EXIT_FAILED: Final = 1

@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from isles.ops.cli.extras import require
 from isles.ops.cli.plan_trial import SECTION, with_measured_rates
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.settings import UpSettings, section_models
@@ -14,6 +13,7 @@ from isles.proto.errors import UsageError
 from isles.proto.rules.automatic import AUTOMATIC, without_fixed
 from isles.proto.rules.sizing import choose_num_fragments
 from isles.proto.run.record import Scalar, SyncSettings
+from isles.proto.runtime.extras import require
 from isles.workers.learner.settings import WorkerSettings, parse_memory
 lazy from isles.ops.planning.capacity.gpu import GpuPlan, plan_gpu
 lazy from isles.ops.planning.capacity.pretrained import planned_task, with_model

@@ -22,7 +22,6 @@ import click
 
 from isles import __version__
 from isles.brokers.settings import BrokerSettings
-from isles.ops.cli.extras import missing_library, require
 from isles.ops.cli.options import load_config, set_option, setting_options, settings_command, shared_options
 from isles.ops.settings import LogSettings
 from isles.outer.settings import OuterSettings
@@ -36,6 +35,7 @@ from isles.proto.observability.exit_error import rank_field
 from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.runtime.exit_collection import skip_last_collection
+from isles.proto.runtime.extras import missing_library, require
 from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.learner.devices.allocator import use_expandable_segments
 from isles.workers.trainer.data.streaming.retry import PATIENCE, Patience

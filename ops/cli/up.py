@@ -11,7 +11,6 @@ import click
 from isles.ops.chaos.plan import RANDOM_KINDS_WITH_LINKS, Plan
 from isles.ops.chaos.target_list import TargetList
 from isles.ops.cli.chaos_options import chaos_option, random_options, read_plan
-from isles.ops.cli.extras import require
 from isles.ops.cli.options import (
     Duration,
     HeadedOption,
@@ -38,6 +37,7 @@ from isles.ops.run_dir import RunFolder
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
+from isles.proto.runtime.extras import require
 from isles.workers.trainer.tasks.discovery import check_task
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.training.run_task import task_kind

@@ -6,18 +6,14 @@ from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.auth.proofs import is_available
 from isles.proto.config.loader import Config
-from isles.proto.errors import ConfigError
-from isles.proto.runtime.extras import install_text
+from isles.proto.runtime.extras import not_installed
 from isles.proto.transport.address import Address
 
 
 def check_relays(settings: UpSettings) -> None:
     """Raise ConfigError if relays are enabled but PyNaCl is missing."""
     if settings.relays and not is_available():
-        raise ConfigError(
-            f"up.relays needs PyNaCl, which is not installed. Run {install_text('relay')}, or "
-            "start the run without relays."
-        )
+        raise not_installed("PyNaCl", "up.relays", "relay")
 
 
 def choose_relay_addresses(state: State, settings: UpSettings, host: str) -> None:

@@ -1,6 +1,5 @@
 """Write PNG and SVG plots with matplotlib, which the `plot` extra installs."""
 
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -9,7 +8,7 @@ lazy from matplotlib.axes import Axes
 lazy from matplotlib.figure import Figure
 
 from isles.proto.errors import UsageError
-from isles.proto.runtime.extras import install_text
+from isles.proto.runtime.extras import require
 
 SUFFIXES: Final = (".png", ".svg")
 DOTS_PER_INCH: Final = 160
@@ -44,10 +43,7 @@ def check_plot(path: Path) -> None:
         raise UsageError(f"--plot {path}: unsupported format. Use a file name that ends with .png or .svg.")
     if not path.parent.is_dir():
         raise UsageError(f"--plot {path}: there is no folder {path.parent}. Create it first.")
-    if find_spec("matplotlib") is None:
-        raise UsageError(
-            f"--plot needs matplotlib, which is not installed. Run {install_text('plot')}, or omit --plot."
-        )
+    require("matplotlib", purpose="--plot")
 
 
 def new_figure(num_axes: int, *, width: float = 8.0, height: float = 4.8) -> tuple[Figure, list[Axes]]:

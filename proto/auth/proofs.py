@@ -16,7 +16,7 @@ import msgpack
 from isles.proto.auth.keys import ALLOWED_MAX, ClientKey, KeyPair, key_bytes
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Hello, Message, Offer, Proof
-from isles.proto.runtime.extras import install_text
+from isles.proto.runtime.extras import not_installed
 
 HELLO_PREFIX: Final = "isles hello 1"
 OFFER_PREFIX: Final = "isles offer 1"
@@ -133,9 +133,7 @@ def _load() -> Callable[[bytes, bytes], bytes | None]:
         from nacl.bindings import crypto_box_beforenm  # noqa: PLC0415
         from nacl.exceptions import CryptoError  # noqa: PLC0415
     except ImportError:
-        raise ConfigError(
-            f"Relays with keys need PyNaCl, which is not installed. Run {install_text('relay')}."
-        ) from None
+        raise not_installed("PyNaCl", "A relay with keys", "relay") from None
 
     def common(public: bytes, secret: bytes) -> bytes | None:
         try:

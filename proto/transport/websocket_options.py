@@ -7,14 +7,13 @@ import urllib.request
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib import metadata
-from importlib.util import find_spec
 from typing import Final, Self
 from urllib.parse import unquote, urlsplit
 
 lazy from packaging.version import Version
 
 from isles.proto.errors import ConfigError
-from isles.proto.runtime.extras import install_text
+from isles.proto.runtime.extras import install_text, require
 from isles.proto.transport.address import WebSocketAddress
 
 CA_VARIABLE: Final = "SSL_CERT_FILE"
@@ -27,13 +26,10 @@ WEBSOCKETS_MIN: Final = (17, 4)
 
 def require_websockets(purpose: str, library: str = "websockets") -> None:
     """Raise ConfigError if a library of the extra `websocket` is missing or too old."""
-    remedy = f"Run {install_text('websocket')}."
-    for name in (library, "packaging"):
-        if find_spec(name) is None:
-            raise ConfigError(f"{purpose} needs {name}, which is not installed. {remedy}")
+    require(library, "packaging", purpose=purpose, extra="websocket")
     with suppress(metadata.PackageNotFoundError):  # a bundled copy has no metadata
         if library == "websockets" and Version(found := metadata.version(library)).release < WEBSOCKETS_MIN:
-            needed = ".".join(map(str, WEBSOCKETS_MIN))
+            needed, remedy = ".".join(map(str, WEBSOCKETS_MIN)), f"Run {install_text('websocket')}."
             raise ConfigError(f"{purpose} needs {library} {needed} or newer, but {found} is installed. {remedy}")
 
 

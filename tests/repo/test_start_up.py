@@ -53,7 +53,7 @@ def test_missing_training_library_is_named(tmp_path: Path, command: str, library
         [sys.executable, "-P", "-c", BARE_PROGRAM, command], capture_output=True, text=True, check=False, cwd=tmp_path
     )
     assert result.returncode == 2
-    assert f"this command needs {library}, which is not installed here" in result.stderr.splitlines()[-1]
+    assert f"This command needs {library}, which is not installed." in result.stderr.splitlines()[-1]
     assert "Traceback" not in result.stderr
 
 

@@ -14,8 +14,8 @@ lazy from opacus.optimizers import DPOptimizer, DPOptimizerFastGradientClipping,
 lazy from opacus.utils.uniform_sampler import UniformWithReplacementSampler
 
 from isles.proto.errors import ConfigError, UsageError
+from isles.proto.runtime.extras import require
 from isles.workers.learner.dataset_rows import count_repeats
-from isles.workers.learner.extras import require_extra
 from isles.workers.learner.privacy.accounting import epsilon_of
 from isles.workers.learner.privacy.batches import BatchStream
 
@@ -80,7 +80,7 @@ class PrivacyBudget:
         share: Collection[str] = (),
         tokens_per_example: int = 1,
     ) -> None:
-        require_extra("opacus", "PrivacyBudget")
+        require("opacus", purpose="PrivacyBudget")
         _check_engine(engine, loader)
         self.engine, self.loader = engine, loader
         self.epsilon = _positive("epsilon", epsilon, below=math.inf)

@@ -16,7 +16,7 @@ lazy from transformers.pytorch_utils import Conv1D
 
 from isles.proto.rules.sizing import bytes_text
 from isles.proto.runtime.digests import digest_of
-from isles.workers.learner.extras import require_extra
+from isles.proto.runtime.extras import require
 from isles.workers.learner.tensors.inspection import declare_digest
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
 from isles.workers.trainer.models.casting import compute_dtype
@@ -53,7 +53,7 @@ def is_4bit(config: Any) -> bool:
 
 def loading_options(config: Any, dtype: torch.dtype, device: torch.device) -> dict[str, Any]:
     """Return the arguments of `from_pretrained` that put a model on `device` in 4 bits, one tensor at a time."""
-    require_extra("bitsandbytes", "--load-in-4bit")
+    require("bitsandbytes", purpose="--load-in-4bit")
     import_bitsandbytes()
     correct_cpu_dequantisation()
     own = transformers.BitsAndBytesConfig(
@@ -73,7 +73,7 @@ def _unpacked_layers(config: Any) -> list[str] | None:
 @contextmanager
 def quantising_on(device: torch.device) -> Iterator[None]:
     """While a model is loaded into host memory, quantise each tensor on `device`. A CPU takes minutes for 8B."""
-    require_extra("bitsandbytes", "--load-in-4bit")
+    require("bitsandbytes", purpose="--load-in-4bit")
     import_bitsandbytes()
     quantise = kernels.quantize_4bit
 

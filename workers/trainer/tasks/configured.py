@@ -17,8 +17,8 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run.record import Scalar
 from isles.proto.runtime.digests import digest_of
+from isles.proto.runtime.extras import require
 from isles.workers.learner.devices.memory import is_out_of_memory
-from isles.workers.learner.extras import require_extra
 from isles.workers.learner.private_names import BatchNorm
 from isles.workers.sampling.sampler import ExampleSampler, sampled_row
 from isles.workers.trainer.data.classes import covering
@@ -87,7 +87,7 @@ class ConfiguredTask(BaseTask):
         ]
         groups = [group for group in groups if group["params"]]
         if settings.optimizer == "adamw_8bit":
-            require_extra("bitsandbytes", "--optimizer adamw_8bit")
+            require("bitsandbytes", purpose="--optimizer adamw_8bit")
             import_bitsandbytes()
             optimizer: Optimizer = AdamW8bitWithEmbeddings(model, groups, lr=settings.learning_rate, betas=betas)
             return optimizer

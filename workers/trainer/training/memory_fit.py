@@ -10,8 +10,8 @@ import torch
 from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.proto.runtime.extras import require
 from isles.workers.learner.comm.next_run import SAVED_PLAN
-from isles.workers.learner.extras import require_extra
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.tasks.base import BaseTask
 from isles.workers.trainer.tasks.configured import MicroBatchTask
@@ -28,7 +28,7 @@ def make_planner(
     """Create the planner of a worker. Raises UsageError if the task needs a library or a layout that it cannot have."""
     uses = {"--load-in-4bit": task.config.load_in_4bit, "--optimizer adamw_8bit": task.config.optimizer == "adamw_8bit"}
     for flag in (flag for flag, is_used in uses.items() if is_used):
-        require_extra("bitsandbytes", flag)
+        require("bitsandbytes", purpose=flag)
         if shape.is_sharded:
             raise ConfigError(f"{flag} does not work with --parallel fsdp. Use --parallel ddp, or leave {flag} out.")
     limit, size = settings.memory_limit, settings.micro_batch_size

@@ -73,7 +73,7 @@ def test_missing_training_library_is_named(
 ) -> None:
     assert run_raising(ModuleNotFoundError(f"No module named {name!r}", name=name)) == 2
     (message,) = capsys.readouterr().err.splitlines()
-    assert f"needs {name.partition('.')[0]}, which is not installed here: run `pip install -e '.[train]'`" in message
+    assert f"needs {name.partition('.')[0]}, which is not installed. Run `pip install -e '.[train]'`" in message
 
 
 def test_missing_isles_module_is_an_internal_error(run_raising: Callable[[BaseException], int]) -> None:

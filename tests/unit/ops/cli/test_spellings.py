@@ -5,13 +5,13 @@ from pathlib import Path
 import click
 import pytest
 
-from isles.ops.cli.extras import missing_library
 from isles.ops.cli.main import isles, run
 from isles.ops.cli.options import Number, flag_overrides
 from isles.ops.cli.spellings import add_spellings
 from isles.ops.settings import parse_workers, section_models
 from isles.proto.config.loader import Override, flag_name, from_assignment, resolve, variable_name
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.extras import missing_library
 from isles.proto.transport.address import Address
 
 

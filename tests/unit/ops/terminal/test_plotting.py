@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from isles.ops.cli.main import run
-from isles.ops.terminal import plotting
 
 FLEETS = ["simulate", "goodput", "--chips", "20k,40k", "--learners", "2", "--days", "1"]
 
@@ -14,14 +13,14 @@ FLEETS = ["simulate", "goodput", "--chips", "20k,40k", "--learners", "2", "--day
 def test_missing_matplotlib_error_names_the_remedy(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(plotting, "find_spec", lambda name: None)
+    monkeypatch.setattr("isles.proto.runtime.extras.find_spec", lambda name: None)
     assert run(["plan", "--plot", str(tmp_path / "plan.png")]) == 2
     printed = capsys.readouterr()
     assert printed.out == ""
     assert printed.err.splitlines() == [
         (
             "isles: --plot needs matplotlib, which is not installed. Run "
-            "`pip install -e '.[plot]'` in the isles checkout, or omit --plot."
+            "`pip install -e '.[plot]'` in the isles checkout."
         )
     ]
 

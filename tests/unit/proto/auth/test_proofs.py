@@ -206,7 +206,7 @@ def test_missing_pynacl_says_what_to_install() -> None:
     assert output.splitlines() == [
         "False",
         (
-            "ConfigError Relays with keys need PyNaCl, which is not installed. "
+            "ConfigError A relay with keys needs PyNaCl, which is not installed. "
             "Run `pip install -e '.[relay]'` in the isles checkout."
         ),
     ]

@@ -108,7 +108,7 @@ def test_unusable_certificates_fail_at_once(environment, tmp_path):
 @pytest.mark.parametrize("library", ["websockets", "python_socks"])
 def test_a_missing_library_names_the_extra(environment, monkeypatch, library):
     environment(ALL_PROXY="socks5://p")
-    monkeypatch.setattr(websocket_options, "find_spec", lambda name: None if name == library else name)
+    monkeypatch.setattr("isles.proto.runtime.extras.find_spec", lambda name: None if name == library else name)
     with pytest.raises(ConfigError, match=rf"needs {library}.*\[websocket\]"):
         WebSocketOptions.of(SECURE)
 
