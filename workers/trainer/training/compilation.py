@@ -90,7 +90,7 @@ def _run(eager: Callable[..., Any], compiled: Callable[..., Any], /, *inputs: An
     if not torch.is_grad_enabled():  # too rare to be worth more variants
         return eager(*inputs, **options)
     # DDP's gradients overlap with the backward pass without splitting graphs, since each block has its own.
-    with private_names.patch_dynamo_config(cache_size_limit=VARIANTS_MAX, optimize_ddp=False):
+    with private_names.patch_dynamo_config(recompile_limit=VARIANTS_MAX, optimize_ddp=False):
         return compiled(*inputs, **options)
 
 
