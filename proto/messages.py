@@ -51,8 +51,6 @@ from isles.proto.run.release import RELEASE, UNSTATED, is_own_release
 from isles.proto.runtime.advice import Advice
 from isles.proto.runtime.digests import digest_of
 
-CLOSED_PROTOCOL: Final = {"protocol_min": (4, 0), "protocol_max": (4, 0)}
-"""Part of every HELLO. Brokers up to 0.12.0 do not read `release`, and would admit a client without these."""
 REPLACED_STORES_MAX: Final = 1024
 """Earlier runs that a store names. A machine that has missed more must empty its checkpoint folder."""
 PACE_SECONDS_MAX: Final = 86_400.0
@@ -2080,8 +2078,6 @@ def pack(message: Message) -> bytes:
     fields = message.model_dump(mode="python", exclude_defaults=True)
     if isinstance(message, Versioned):
         fields["release"] = message.release
-    if isinstance(message, Hello):
-        fields |= CLOSED_PROTOCOL
     packed: bytes = msgpack.packb([message.tag, fields])
     return packed
 

@@ -57,11 +57,11 @@ def adopt_store(url: IndexUrl, blobs: BlobsUrl | None = None, *, may_roll_back: 
 
 def _refuse_live_broker(claims: Claims) -> None:
     """Watch the bucket for a broker of another database, whose lease this index cannot show."""
-    claim, blobs = claims.activity()
+    claim = claims.newest()
     deadline = time.monotonic() + WATCH_SECONDS
     while time.monotonic() < deadline and claims.newest() == claim:
         time.sleep(POLL_SECONDS)
-    if claims.activity() != (claim, blobs):
+    if claims.newest() != claim:
         place = f" (at {', '.join(claim.database.hosts)})" if claim and claim.database.hosts else ""
         raise StoreLockedError(
             f"A broker with another database{place} is using {claims.bucket.url}, and adopting {claims.url} would "

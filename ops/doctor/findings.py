@@ -120,7 +120,7 @@ def _judge_mechanisms(mechanisms: set[str]) -> list[Finding]:
     if mechanisms == {"CURVE"}:
         return [Finding("key", "ok", "the broker asks for a key")]
     if mechanisms == {"NULL"}:
-        advice = "upgrade a broker from before 0.13.0; another program may also use ZeroMQ there"
+        advice = "another program probably uses ZeroMQ there: check the ports"
         return [Finding("key", "wrong", "these ports authenticate nobody", advice)]
     names = ", ".join(sorted(name or "no name" for name in mechanisms))
     text = f"the ports use different security mechanisms ({names}), so they do not belong to one broker"

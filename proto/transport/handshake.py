@@ -229,10 +229,7 @@ class HandshakeState:
         elif self._key is None:
             self.denial = "this broker requires a key."
         else:
-            self.denial = (
-                "this broker authenticates nobody, so it is older than isles 0.13.0, or another program. Upgrade it, "
-                "or check the address."
-            )
+            self.denial = "this broker authenticates nobody, so it is probably another program. Check the address."
 
     def _key_label(self) -> str:
         assert self._key is not None

@@ -265,8 +265,7 @@ def test_golden_bytes_without_a_release_unpack_to_their_sender(name: str) -> Non
 def test_a_versioned_message_adds_only_its_release_to_the_golden_fields(name: str) -> None:
     message = MESSAGES_BY_NAME[name]
     tag, fields = msgpack.unpackb(bytes.fromhex(GOLDEN[name]))
-    closed = {"protocol_min": [4, 0], "protocol_max": [4, 0]} if isinstance(message, Hello) else {}
-    assert msgpack.unpackb(pack(message)) == [tag, fields | closed | {"release": RELEASE}]
+    assert msgpack.unpackb(pack(message)) == [tag, fields | {"release": RELEASE}]
     assert unpack(pack(message)) == message
 
 

@@ -166,10 +166,6 @@ class Claims:
         """List the claims, oldest first."""
         return sorted(filter(NAME.fullmatch, self.bucket.listing(FOLDER)))
 
-    def activity(self) -> tuple[Claim | None, set[str]]:
-        """Return what a live broker keeps changing: its claim or, for isles 0.2.0, which has none, the blobs."""
-        return self.newest(), {blob.name for blob in blob_objects(self.bucket.listing())}
-
     def newest(self, besides: str = "") -> Claim | None:
         while names := [name for name in self.names() if name != besides]:
             if (data := self.bucket.get(names[-1])) is not None:  # or else a takeover has just replaced it

@@ -25,11 +25,6 @@ class TestFirstMessages:
         assert (type(read), read.release, read.request) == (OtherRelease, release, 7)
 
 
-def test_a_hello_states_a_protocol_that_brokers_without_the_rule_refuse():
-    tag, fields = msgpack.unpackb(pack(HELLO))
-    assert (tag, fields["release"], fields["protocol_min"], fields["protocol_max"]) == (1, RELEASE, [4, 0], [4, 0])
-
-
 def test_the_names_of_another_release_are_short_printable_text():
     read = unpack(msgpack.packb([1, {"release": 5, "role": [], "id": "\x1b" * 500, "region": "r" * 500}]))
     assert (read.release, read.role, read.region) == (UNSTATED, "", "r" * LABEL_MAX)
