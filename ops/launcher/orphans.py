@@ -8,8 +8,7 @@ import click
 from isles.brokers.store.local.lease import remote_holder
 from isles.brokers.store.local.lock import StoreLock
 from isles.ops.run_dir import RunFolder
-from isles.proto.runtime.file_locks import is_locked
-from isles.workers.learner.identity import LOCK_NAME
+from isles.proto.runtime.file_locks import WORKER_LOCK, is_locked
 
 EXIT_SECONDS: Final = 30.0
 """Orphans get 5 s to stop, and may then have much memory to free. A process that stays longer is probably no orphan."""
@@ -25,7 +24,7 @@ def await_orphans(folder: RunFolder) -> None:
     if folder.summary.exists() or not (state := folder.read_state()).num_starts:
         return
     stores = [folder.store, *map(folder.relay_store, state.relays)]
-    locks = [*(store / "lock" for store in stores), *folder.workers.glob(f"*/{LOCK_NAME}")]
+    locks = [*(store / "lock" for store in stores), *folder.workers.glob(f"*/{WORKER_LOCK}")]
     if any(map(is_locked, locks)):
         click.echo(f"Waiting for the processes of the last start in {folder.path} to end.", err=True)
     deadline = time.monotonic() + EXIT_SECONDS
