@@ -4,7 +4,7 @@
 #   docker compose logs --no-log-prefix                           every event, as JSON
 #   FLAGS="--model distilbert/distilgpt2 --data ./my-data" docker compose up
 #                                                                 any training flag of `isles up`; see docs/guides/compose.md
-#   FLAGS="--tokens 10M -- python train.py" docker compose up     your own script; see docs/guides/recommender.md
+#   FLAGS="--tokens 10M -- python train.py" docker compose up     your own script; see docs/guides/compose-project.md
 #   echo US=3 >> .env; docker compose up --detach                 workers per region: US, EU, ASIA and AU
 #                                                                 (before Compose 2.30, add --no-recreate)
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     the same, but only until the next `up`

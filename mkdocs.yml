@@ -48,7 +48,7 @@ nav:
   - Deploy:
       - guides/machines.md
       - guides/compose.md
-      - guides/recommender.md
+      - guides/compose-project.md
       - guides/experiments.md
       - guides/regions.md
       - guides/deployment.md

@@ -1,4 +1,4 @@
-"""examples/project on a real Docker engine, as docs/guides/recommender.md shows it.
+"""examples/project on a real Docker engine, as docs/guides/compose-project.md shows it.
 
 It needs `docker compose` and a package index, and builds the images `isles-broker` and `isles-train`. DOCKER_HOST,
 TORCH_SOURCE and PYTHON_IMAGE apply. Under root, another user owns the clone, and reads and deletes the results.
