@@ -22,7 +22,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-import annotated_types
 import click
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
@@ -36,8 +35,6 @@ from isles.ops.settings import SECTIONS, section_models
 from isles.proto import errors, messages
 from isles.proto.config.loader import allowed_values, may_be_auto, variable_name
 from isles.proto.observability import events
-from isles.proto.run import ids
-from isles.proto.run import record as run_record
 
 DOCS: Final = Path(__file__).resolve().parent
 REFERENCE: Final = DOCS / "reference"
@@ -69,6 +66,17 @@ def sentence(text: str) -> str:
     """Capitalise the text and end it with a full stop."""
     text = " ".join(text.split())
     return text[:1].upper() + text[1:] + ("" if text.endswith((".", "?", "!")) or not text else ".")
+
+
+def paragraphs(text: str) -> Iterator[str]:
+    """Convert a docstring to Markdown. Lines of the form `word: text` become a list."""
+    for block in re.split(r"\n\s*\n", text):
+        items = block.splitlines()
+        if len(items) > 1 and all(re.match(r"[a-z]+: ", item) for item in items):
+            yield from (f"- `{item.partition(': ')[0]}`: {item.partition(': ')[2]}" for item in items)
+        else:
+            yield " ".join(block.split())
+        yield ""
 
 
 def page(title: str, introduction: str, lines: Iterable[str]) -> str:
@@ -138,135 +146,6 @@ def settings_page() -> str:
         if section == "run":
             lines += [f"As a variable: {code(variable_name('run.seed'))}, and so on.", ""]
     return page("Settings", SETTINGS_TEXT, lines)
-
-
-# ----------------------------------------------------------------------------------------------------------- messages
-
-MESSAGES_TEXT: Final = """
-The wire protocol, defined in `proto/messages.py`. A message is the msgpack array `[tag, {field: value}]`, with default
-values omitted. Payload bytes follow `CHUNK` in a separate frame. Every message also has `request`, which matches a
-reply to its request (0 if unsolicited), and `session`, the token from WELCOME.
-[Architecture](../concepts/architecture.md) describes the processes that exchange them.
-
-All processes of a run have [the same release](../upgrading.md), so messages may change with each release.
-"""
-
-
-def class_nodes(module: ModuleType) -> dict[str, ast.ClassDef]:
-    tree = ast.parse(inspect.getsource(module))
-    return {node.name: node for node in tree.body if isinstance(node, ast.ClassDef)}
-
-
-def texts_after(body: Iterable[ast.stmt]) -> dict[str, str]:
-    """Extract attribute docstrings by attribute name."""
-    found: dict[str, str] = {}
-    name = None
-    for node in body:
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
-            if name is not None:
-                found[name] = node.value.value
-            name = None
-        elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            name = node.target.id
-        elif isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
-            name = node.targets[0].id
-        else:
-            name = None
-    return found
-
-
-def plain_type(node: ast.expr) -> str:
-    """Format an annotation without its `Annotated` constraints."""
-
-    class Strip(ast.NodeTransformer):
-        def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
-            self.generic_visit(node)
-            is_annotated = isinstance(node.value, ast.Name) and node.value.id == "Annotated"
-            return node.slice.elts[0] if is_annotated and isinstance(node.slice, ast.Tuple) else node
-
-    copy = ast.parse(ast.unparse(node), mode="eval")
-    return ast.unparse(Strip().visit(copy).body).replace("'", '"')
-
-
-def limits(model: type[BaseModel], name: str) -> str:
-    """Describe the constraints of a field."""
-    words = {
-        annotated_types.Ge: "at least",
-        annotated_types.Gt: "above",
-        annotated_types.Le: "at most",
-        annotated_types.Lt: "below",
-        annotated_types.MaxLen: "length at most",
-        annotated_types.MinLen: "length at least",
-    }
-    parts = []
-    for one in model.model_fields[name].metadata:
-        word = words.get(type(one))
-        if word is not None:
-            (value,) = (getattr(one, slot) for slot in type(one).__annotations__)
-            parts.append(f"{word} {value}")
-    return ", ".join(parts)
-
-
-def field_rows(model: type[BaseModel], node: ast.ClassDef) -> Iterator[tuple[str, str, str, str]]:
-    """Yield the name, type, default and description of each non-inherited field."""
-    texts = texts_after(node.body)
-    for statement in node.body:
-        if not (isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name)):
-            continue
-        name = statement.target.id
-        if name not in model.model_fields:
-            continue
-        default = ast.unparse(statement.value).replace("'", '"') if statement.value is not None else ""
-        has_own_limits = "Annotated" in ast.unparse(statement.annotation)
-        notes = [sentence(texts.get(name, "")), sentence(limits(model, name)) if has_own_limits else ""]
-        yield code(name), code(plain_type(statement.annotation)), code(default), " ".join(filter(None, notes))
-
-
-def model_lines(model: type[BaseModel], node: ast.ClassDef) -> list[str]:
-    text = inspect.cleandoc(model.__doc__ or "")
-    rows = table(("field", "type", "default", "meaning"), field_rows(model, node))
-    return [*paragraphs(text), *(rows or ["No fields of its own.", ""])]
-
-
-def paragraphs(text: str) -> Iterator[str]:
-    """Convert a docstring to Markdown. Lines of the form `word: text` become a list."""
-    for block in re.split(r"\n\s*\n", text):
-        items = block.splitlines()
-        if len(items) > 1 and all(re.match(r"[a-z]+: ", item) for item in items):
-            yield from (f"- `{item.partition(': ')[0]}`: {item.partition(': ')[2]}" for item in items)
-        else:
-            yield " ".join(block.split())
-        yield ""
-
-
-def type_rows() -> Iterator[tuple[str, str, str]]:
-    """Yield the type aliases used in messages, with their definitions."""
-    for module in (ids, run_record, messages):
-        tree = ast.parse(inspect.getsource(module))
-        texts = texts_after(tree.body)
-        for node in tree.body:
-            if not (isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name)):
-                continue
-            name = node.targets[0].id
-            if name[0].isupper() and not name.isupper() and name != "ErrorCode":
-                yield code(name), code(ast.unparse(node.value).replace("'", '"')), sentence(texts.get(name, ""))
-
-
-def messages_page() -> str:
-    nodes = class_nodes(messages)
-    lines = ["## Messages", ""]
-    for tag, model in sorted(messages.MESSAGES.items()):
-        lines += [f"### {tag} {model.__name__}", "", *model_lines(model, nodes[model.__name__])]
-    lines += ["## Values in messages", ""]
-    for name, node in nodes.items():
-        model = getattr(messages, name)
-        is_part = isinstance(model, type) and issubclass(model, messages.Part)
-        if is_part and not issubclass(model, messages.Message) and model is not messages.Part:
-            lines += [f"### {name}", "", *model_lines(model, node)]
-    record = run_record.RunRecord
-    lines += ["### RunRecord", "", *model_lines(record, class_nodes(run_record)["RunRecord"])]
-    lines += ["## Types", "", *table(("name", "definition", "meaning"), type_rows())]
-    return page("Messages", MESSAGES_TEXT, lines)
 
 
 # ------------------------------------------------------------------------------------------------------------- events
@@ -433,6 +312,42 @@ ADVANCED: Final = "Advanced"
 """A section for what few programs need. In a class it lists arguments; in a member it says when to use that member."""
 
 
+def class_nodes(module: ModuleType) -> dict[str, ast.ClassDef]:
+    tree = ast.parse(inspect.getsource(module))
+    return {node.name: node for node in tree.body if isinstance(node, ast.ClassDef)}
+
+
+def texts_after(body: Iterable[ast.stmt]) -> dict[str, str]:
+    """Extract attribute docstrings by attribute name."""
+    found: dict[str, str] = {}
+    name = None
+    for node in body:
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            if name is not None:
+                found[name] = node.value.value
+            name = None
+        elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
+            name = node.target.id
+        elif isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
+            name = node.targets[0].id
+        else:
+            name = None
+    return found
+
+
+def plain_type(node: ast.expr) -> str:
+    """Format an annotation without its `Annotated` constraints."""
+
+    class Strip(ast.NodeTransformer):
+        def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
+            self.generic_visit(node)
+            is_annotated = isinstance(node.value, ast.Name) and node.value.id == "Annotated"
+            return node.slice.elts[0] if is_annotated and isinstance(node.slice, ast.Tuple) else node
+
+    copy = ast.parse(ast.unparse(node), mode="eval")
+    return ast.unparse(Strip().visit(copy).body).replace("'", '"')
+
+
 def parse_docstring(value: object) -> tuple[str, dict[str, str]]:
     """Split a Google-style docstring into its free text and its sections."""
     text = inspect.cleandoc(value.__doc__ or "") + "\n"
@@ -534,7 +449,6 @@ def python_page() -> str:
 
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "settings.md": settings_page,
-    "messages.md": messages_page,
     "events.md": events_page,
     "errors.md": errors_page,
     "commands.md": commands_page,

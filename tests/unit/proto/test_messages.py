@@ -49,6 +49,10 @@ def test_no_two_messages_share_a_tag() -> None:
     assert all(cls.tag == tag for tag, cls in MESSAGES.items())
 
 
+def test_every_message_is_documented_in_its_source() -> None:
+    assert [cls.__name__ for cls in MESSAGES.values() if not cls.__doc__] == []
+
+
 def test_a_field_from_a_newer_protocol_is_ignored() -> None:
     tag, fields = msgpack.unpackb(pack(Grant(transfer=1, offset=2, credit_chunks=3)))
     assert unpack(msgpack.packb([tag, {**fields, "colour": "blue"}])) == Grant(transfer=1, offset=2, credit_chunks=3)
