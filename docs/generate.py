@@ -17,23 +17,24 @@ import sys
 import textwrap
 import tomllib
 from collections.abc import Callable, Iterable, Iterator
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
 import click
 from pydantic import BaseModel
-from pydantic_core import PydanticUndefined
 
 import isles as package
 from isles import integrations
 from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
+from isles.ops.cli.options import SettingOption
 from isles.ops.exit_codes import HOPELESS_CODES
 from isles.ops.settings import SECTIONS, section_models
 from isles.proto import errors, messages
-from isles.proto.config.loader import allowed_values, may_be_auto, variable_name
+from isles.proto.config.loader import allowed_values, may_be_auto
+from isles.proto.config.traits import Trait
 from isles.proto.observability import events
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -69,18 +70,60 @@ def sentence(text: str) -> str:
 
 
 def paragraphs(text: str) -> Iterator[str]:
-    """Convert a docstring to Markdown. Lines of the form `word: text` become a list."""
+    """Convert a command's help to Markdown."""
     for block in re.split(r"\n\s*\n", text):
-        items = block.splitlines()
-        if len(items) > 1 and all(re.match(r"[a-z]+: ", item) for item in items):
-            yield from (f"- `{item.partition(': ')[0]}`: {item.partition(': ')[2]}" for item in items)
-        else:
-            yield " ".join(block.split())
+        yield " ".join(block.split())
         yield ""
 
 
 def page(title: str, introduction: str, lines: Iterable[str]) -> str:
     return "\n".join([f"# {title}", "", NOTE, "", introduction.strip(), "", *lines]).rstrip() + "\n"
+
+
+# ------------------------------------------------------------------------------------------------------- command tree
+
+
+def contexts_below(parent: click.Context, names: Iterable[str]) -> Iterator[click.Context]:
+    """Yield the contexts of these commands, each followed by those of its subcommands."""
+    assert isinstance(parent.command, click.Group)
+    for name in names:
+        command = parent.command.get_command(parent, name)
+        assert command is not None
+        yield (context := click.Context(command, info_name=name, parent=parent))
+        if isinstance(command, click.Group):
+            yield from contexts_below(context, command.list_commands(context))
+
+
+@cache
+def all_commands() -> list[click.Context]:
+    return list(contexts_below(click.Context(isles, info_name="isles"), COMMANDS))
+
+
+def shown_options(context: click.Context) -> list[click.Option]:
+    return [one for one in context.command.params if isinstance(one, click.Option) and not one.hidden]
+
+
+@cache
+def setting_flags() -> dict[str, list[str]]:
+    """Return the spellings of each setting's flag in all commands, by dotted key."""
+    flags: dict[str, list[str]] = {}
+    for context in all_commands():
+        for option in shown_options(context):
+            if isinstance(option, SettingOption) and option.key.partition(".")[0] in SECTIONS:
+                known = flags.setdefault(option.key, [])
+                known += [flag for flag in (*option.opts, *option.secondary_opts) if flag not in known]
+    return flags
+
+
+def setting_of(option: click.Option) -> str | None:
+    """Return the key of the setting that has this option's flag and description, if there is one."""
+    for key, flags in setting_flags().items():
+        if option.opts[0] in flags and getattr(option, "key", key) == key:
+            section, _, name = key.partition(".")
+            description = sentence(section_models()[section].model_fields[name].description or "")
+            if sentence(option.help or "").startswith(description):
+                return key
+    return None
 
 
 # ----------------------------------------------------------------------------------------------------------- settings
@@ -95,8 +138,8 @@ interval_steps = 24
 ```
 
 This is equivalent to `ISLES_SYNC__INTERVAL_STEPS=24`, `--sync.interval-steps 24` and `--set sync.interval_steps=24`.
-Use `--set` for the settings of a custom task. Common flags and those of a command's own section have no prefix:
-`--tokens 1M`, or `--region us` for `isles worker`.
+The tables give each setting's flag, and [Commands](commands.md) the commands that take it. Use `--set` for the settings
+of a custom task.
 
 The `sync` settings, seed and budget are part of the run record. The first worker writes it and the others adopt it.
 A process with a conflicting value is refused.
@@ -108,17 +151,16 @@ For background, see [Algorithm](../concepts/algorithm.md), [Compression](../conc
 
 def shown_default(model: type[BaseModel], name: str) -> str:
     """Format a setting's default as it would appear in TOML."""
-    if may_be_auto(model, name):
-        return code('"auto"')
     field = model.model_fields[name]
-    default = field.get_default(call_default_factory=True) if not field.is_required() else PydanticUndefined
-    if default is PydanticUndefined:
+    if field.is_required():
         return "required"
+    if Trait.DEFAULT_VARIES in field.metadata:
+        return "varies"
+    default = field.get_default(call_default_factory=True)
     if default is None:
         return "not set"
-    if isinstance(default, bool):
-        return code(str(default).lower())
-    return code(f'"{default}"' if isinstance(default, str | Path) else str(default))
+    text = code(f'"{default}"' if isinstance(default, str | Path) else str(default).lower())
+    return f'`"auto"`, or {text} if not automatic' if may_be_auto(model, name) else text
 
 
 def settings_page() -> str:
@@ -135,16 +177,14 @@ def settings_page() -> str:
         ]
         rows = [
             (
-                code(name),
+                "<br>".join(map(code, [name, *setting_flags().get(f"{section}.{name}", [])])),
                 shown_default(model, name),
                 allowed_values(model, name),
                 sentence(field.description or ""),
             )
             for name, field in model.model_fields.items()
         ]
-        lines += table(("setting", "default", "allowed", "meaning"), rows)
-        if section == "run":
-            lines += [f"As a variable: {code(variable_name('run.seed'))}, and so on.", ""]
+        lines += table(("setting and flag", "default", "allowed", "meaning"), rows)
     return page("Settings", SETTINGS_TEXT, lines)
 
 
@@ -229,46 +269,64 @@ def errors_page() -> str:
 # ----------------------------------------------------------------------------------------------------------- commands
 
 COMMANDS_TEXT: Final = """
-`isles COMMAND --help-all` prints the same options, and `--help` only the common ones. Settings can also come from a
-TOML file or the environment; see [Settings](settings.md).
+Most flags of training are settings, such as `--model` or `--tokens`. [Settings](settings.md) describes those, and this
+page the other options. `isles COMMAND --help-all` prints both, and `--help` only the common ones.
 """
+FLAGS_LISTED_MAX: Final = 10
+"""A command that has all flags of a longer section refers to the section instead."""
 
 
-def option_lines(rows: list[tuple[str, str]], path: str, described: dict[tuple[str, str], str]) -> list[str]:
-    """Render the options that no earlier command has with the same meaning, and link to the others."""
-    by_command: dict[str, list[tuple[str, str]]] = {}
-    for row in rows:
-        by_command.setdefault(described.setdefault(row, path), []).append(row)
-    own = by_command.pop(path, [])
-    lines = table(("option", "meaning"), ((code(flag), text) for flag, text in own)) if own else []
-    for other, shared in by_command.items():
-        flags = ", ".join(code(flag.split()[0].rstrip(",")) for flag, _ in shared)
-        lines += [f"As for [`{other}`](#{other.replace(' ', '-')}): {flags}.", ""]
-    return lines
+def option_lines(context: click.Context, described: dict[tuple[str, str], str]) -> list[str]:
+    """Render the options that are no settings. `described` maps each so far to the command that describes it."""
+    settings = {option.get_help_record(context) for option in shown_options(context) if setting_of(option)}
+    lines, links = [], []
+    groups = option_groups(context)
+    for group, rows in groups.items():
+        own = []
+        for flags, text in rows:
+            if (flags, text) in settings or flags.startswith(("-h,", "--help-all")):
+                continue
+            path = described.setdefault((flags, text), context.command_path)
+            if path == context.command_path:
+                own.append((code(flags), text))
+            else:
+                links.append(f"[{code(flags.split()[0].rstrip(','))}](#{path.replace(' ', '-')})")
+        heading = [f"**{group}**", ""] if own and len(groups) > 1 else []
+        lines += [*heading, *table(("option", "meaning"), own)]
+    return [*lines, f"As in other commands: {', '.join(links)}.", ""] if links else lines
 
 
-def command_lines(
-    name: str, command: click.Command, parent: click.Context, described: dict[tuple[str, str], str]
-) -> list[str]:
-    """Render a command and its subcommands. `described` maps each option so far to the command that describes it."""
-    context = click.Context(command, info_name=name, parent=parent)
-    usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
-    heading, text = f"## {context.command_path}", inspect.cleandoc(command.help or "")
-    lines = [heading, "", "```text", usage, "```", "", *paragraphs(text)]
-    lines += ["```sh", SHORT_HELP[context.command_path.removeprefix("isles ")].example, "```", ""]
-    for group, rows in option_groups(context).items():
-        if rows := [row for row in rows if not row[0].startswith(("-h,", "--help-all"))]:
-            lines += [f"**{group}**", "", *option_lines(rows, context.command_path, described)]
-    if isinstance(command, click.Group):
-        for child in command.list_commands(context):
-            found = command.get_command(context, child)
-            assert found is not None
-            lines += command_lines(child, found, context, described)
-    return lines
+def setting_lines(context: click.Context, common: list[str]) -> list[str]:
+    """Name a command's flags that are settings. If it has a whole section, name only the `common` ones."""
+    by_section: dict[str, list[str]] = {}
+    for option in shown_options(context):
+        if key := setting_of(option):
+            by_section.setdefault(key.partition(".")[0], []).append(option.opts[0])
+    rows = []
+    for section, flags in by_section.items():
+        text = ", ".join(map(code, flags))
+        if len(flags) == len(section_models()[section].model_fields) > FLAGS_LISTED_MAX:
+            examples = ", ".join(code(flag) for flag in common if flag in flags)
+            text = f"All, such as {examples}" if examples else "All"
+        rows.append((f"[{section}](settings.md#{section})", text))
+    return table(("settings", "flags"), rows)
+
+
+def command_lines(context: click.Context, described: dict[tuple[str, str], str]) -> list[str]:
+    command, path = context.command, context.command_path
+    usage = " ".join([path, *command.collect_usage_pieces(context)])
+    short = SHORT_HELP[path.removeprefix("isles ")]
+    return [
+        *(f"## {path}", ""),
+        *("```text", usage, "```", ""),
+        *paragraphs(inspect.cleandoc(command.help or "")),
+        *("```sh", short.example, "```", ""),
+        *setting_lines(context, short.flags.split()),
+        *option_lines(context, described),
+    ]
 
 
 def commands_page() -> str:
-    top = click.Context(isles, info_name="isles")
     rows = [
         (heading, f"[`{name}`](#isles-{name})", entry.summary)
         for heading, group in GROUPS.items()
@@ -276,10 +334,8 @@ def commands_page() -> str:
     ]
     lines = table(("group", "command", "purpose"), rows)
     described: dict[tuple[str, str], str] = {}
-    for name in COMMANDS:
-        command = isles.get_command(top, name)
-        assert command is not None
-        lines += command_lines(name, command, top, described)
+    for context in all_commands():
+        lines += command_lines(context, described)
     return page("Commands", COMMANDS_TEXT, lines)
 
 
@@ -382,7 +438,8 @@ def signature_lines(name: str, function: Callable[..., Any]) -> list[str]:
     """Render a signature from the source, where annotations and defaults keep their names."""
     node = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
     assert isinstance(node, ast.FunctionDef)
-    node.args.args = [one for one in node.args.args if one.arg not in ("self", "cls")]
+    for names in (node.args.posonlyargs, node.args.args):
+        names[:] = [one for one in names if one.arg not in ("self", "cls")]
     arguments = ast.unparse(node.args).replace("=", " = ")
     if len(arguments) > 80:
         arguments = "\n    " + re.sub(r", (?=\*|\w+:)", ",\n    ", arguments) + ",\n"
@@ -396,6 +453,8 @@ def constructor_lines(cls: type[Any]) -> list[str]:
     has_own = any(isinstance(one, ast.FunctionDef) and one.name == "__init__" for one in node.body)
     if has_own:
         return [*signature_lines(cls.__name__, cls.__init__), *docstring_lines(cls.__init__)]
+    if cls is package.SyncSettings:
+        return ["Its keyword arguments and attributes are the [`sync` settings](settings.md#sync).", ""]
     texts = texts_after(node.body)
     rows = []
     for one in node.body:
@@ -415,7 +474,7 @@ def member_lines(cls: type[Any], *, is_advanced: bool = False) -> list[str]:
     for name, member in vars(cls).items():
         if name.startswith(("_", "on_")) and name != "__call__":  # only frameworks call the on_* hooks
             continue
-        if cls is package.TransformersTask and not member.__doc__:  # only the trainer calls it
+        if not member.__doc__:  # it implements an interface, so only the trainer or a framework calls it
             continue
         if cls is package.BaseTask and name in vars(package.Task):  # documented there
             continue

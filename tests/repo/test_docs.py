@@ -123,6 +123,22 @@ def test_reference_is_up_to_date(generator: ModuleType, is_api: bool) -> None:
     assert outdated == [], "run `make docs`"
 
 
+def test_each_flag_is_under_its_command_or_in_a_section_that_the_command_takes_whole(generator: ModuleType) -> None:
+    def sections(name: str) -> dict[str, str]:
+        text = (generator.REFERENCE / name).read_text(encoding="utf-8")
+        return dict(re.findall(r"^## ([^\n]+)(.*?)(?=^## |\Z)", text, re.MULTILINE | re.DOTALL))
+
+    by_command, by_section = sections("commands.md"), sections("settings.md")
+    missing = []
+    for context in generator.all_commands():
+        text = by_command[context.command_path]
+        text += "".join(by_section[name] for name in re.findall(r"settings\.md#(\w+)\) \| All", text))
+        shown = {"-h", "--help-all", *re.findall(r"(?<![\w-])-[\w.-]*\w", text)}
+        flags = [option.opts[0] for option in generator.shown_options(context)]
+        missing += [f"{context.command_path} {flag}" for flag in flags if flag not in shown]
+    assert missing == []
+
+
 def test_only_generated_pages_say_that_they_are(generator: ModuleType) -> None:
     assert set(PAGES) - set(HANDWRITTEN_PAGES) == {generator.REFERENCE / name for name in generator.PAGES}
 
