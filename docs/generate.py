@@ -109,7 +109,7 @@ def setting_flags() -> dict[str, list[str]]:
     flags: dict[str, list[str]] = {}
     for context in all_commands():
         for option in shown_options(context):
-            if isinstance(option, SettingOption) and option.key.partition(".")[0] in SECTIONS:
+            if isinstance(option, SettingOption) and option.key.partition(".")[0] in section_models():
                 known = flags.setdefault(option.key, [])
                 known += [flag for flag in (*option.opts, *option.secondary_opts) if flag not in known]
     return flags
