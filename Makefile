@@ -93,7 +93,7 @@ lint: setup types ## ruff on all code, mypy on the source
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p isles
-	$(BIN)/mypy $(wildcard benchmarks examples docs/build_site.py scripts/*.py)
+	$(BIN)/mypy $(wildcard benchmarks examples docs/build_site.py scripts/*.py scripts/offline_kit)
 
 check: lint ## lint, import contracts and the fast tests
 	@$(PYTEST) -q -n 2 -m "not slow and not long and not soak" \

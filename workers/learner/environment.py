@@ -29,7 +29,7 @@ class FromEnv(Enum):
         return self.name
 
 
-FROM_ENV: Final = FromEnv.FROM_ENV
+FROM_ENV: Final[FromEnv] = FromEnv.FROM_ENV
 
 
 def worker_settings(*fields: str) -> WorkerSettings:

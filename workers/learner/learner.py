@@ -501,7 +501,7 @@ class Learner:
         due in a deterministic run. `should_stop` ends such a wait. With `private_data`, it lengthens the steps of a
         site that is too fast for its share.
 
-        In a loop that reads `budget_reached`, the step that reaches the budget waits until the other workers' work is
+        In a loop that calls this itself, the step that reaches the budget waits until the other workers' work is
         merged. If some is lost, the loop goes on. That wait also ends if a peer pauses, in an outage, at a signal that
         the script handles, and after `drain_timeout_seconds` without progress.
 
@@ -830,7 +830,7 @@ class Learner:
         """Stop counting the other workers' unmerged work, for example because one hangs and never submits it.
 
         Advanced:
-            The built-in trainer calls it after five minutes without progress, and then does the remaining work itself.
+            Every loop does so by itself after five minutes without progress, and then does the remaining work.
         """
         self.engine.ignore_peers()
 

@@ -22,7 +22,7 @@ from isles.workers.trainer.tasks.configured import Batch, TextTask
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
 from isles.workers.trainer.tasks.pretrained_base import PretrainedTask
 
-AUTO_CLASS: Final = SEQ2SEQ_CLASS
+AUTO_CLASS: Final[str] = SEQ2SEQ_CLASS
 
 
 def is_seq2seq(config: Any) -> bool:
