@@ -123,7 +123,9 @@ def run_as_on_windows(program):
 
 
 def test_every_command_refuses_windows():
-    result = run_as_on_windows("from isles.ops.cli.main import *; print({run([name]) for name in COMMANDS})")
+    result = run_as_on_windows(
+        "from isles.ops.cli.main import COMMANDS, run; print({run([name]) for name in COMMANDS})"
+    )
     assert result.stdout == "{2}\n"
     assert result.stderr.count("isles: Windows is not supported") == result.stderr.count("\n") == len(COMMANDS)
 

@@ -217,6 +217,7 @@ def test_a_release_that_cannot_work_is_refused_by_name(monkeypatch, capsys, tmp_
     package = module_from_spec(ModuleSpec("torchtitan", None))
     package.__version__, package.__path__ = release, [str(tmp_path)]
     monkeypatch.setitem(sys.modules, "torchtitan", package)
+    monkeypatch.setitem(vars(entry_point), "torchtitan", package)
     monkeypatch.setattr(entry_point, "version", lambda _: tokenizers)
     assert entry_point.main() == 2
     error = capsys.readouterr().err

@@ -41,7 +41,8 @@ def test_the_lowest_declared_versions_train(project, tmp_path):
     found = run(sys.executable, "-c", PRINT_VERSIONS, *lowest).split()
     assert [*map(Version, found)] == [*map(Version, lowest.values())]
     run(sys.executable, "-c", LOG_TO_A_TERMINAL)
-    run(sys.executable, "-c", "from isles.ops.cli.main import *; assert not any(run([c, '--help']) for c in COMMANDS)")
+    program = "from isles.ops.cli.main import COMMANDS, run; assert not any(run([c, '--help']) for c in COMMANDS)"
+    run(sys.executable, "-c", program)
     flags = ("--workers=us=1", "--relays", "--tokens=5k", "--task.layers=1", "--task.width=16")
     run(isles, "up", "--run-dir=run", *flags, FORCE_COLOR="1", TERM="xterm")  # with the live display
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())

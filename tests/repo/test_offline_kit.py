@@ -1,15 +1,12 @@
 """The rewriting that lets the GPU tests run on a machine with Python 3.12."""
 
 import ast
-import runpy
 import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-for_python_3_12 = runpy.run_path(str(ROOT / "scripts/offline_kit/rewrite.py"))["for_python_3_12"]
 
 SOURCE = '''
 """A module."""
@@ -29,23 +26,30 @@ def checked():
 '''
 
 
-def test_a_rewritten_module_has_the_old_syntax_and_imports_on_first_use(tmp_path, monkeypatch):
+@pytest.fixture
+def for_python_3_12(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "scripts/offline_kit")
+    from rewrite import for_python_3_12
+
+    return for_python_3_12
+
+
+def test_a_rewritten_module_has_the_old_syntax_and_imports_on_first_use(for_python_3_12, tmp_path, monkeypatch):
     (tmp_path / "heavy_library.py").write_text("size = 21")
+    (tmp_path / "rewritten.py").write_text(source := for_python_3_12(SOURCE))
     monkeypatch.syspath_prepend(tmp_path)
-    module = ModuleType("rewritten")
+    ast.parse(source, feature_version=(3, 12))
 
-    exec(compile(ast.parse(for_python_3_12(SOURCE), feature_version=(3, 12)), "", "exec"), vars(module))
+    import rewritten
 
-    assert (module.__doc__, module.own(3), module.checked()) == ("A module.", 3, "caught")
+    assert (rewritten.__doc__, rewritten.own(3), rewritten.checked()) == ("A module.", 3, "caught")
     assert "heavy_library" not in sys.modules
-    assert (module.size, module.doubled()) == (21, 42)
-    del sys.modules["heavy_library"]
-    with pytest.raises(AttributeError):
-        _ = module.missing
+    assert (rewritten.size, rewritten.doubled()) == (21, 42)
+    assert not hasattr(rewritten, "missing")
 
 
 @pytest.mark.long
-def test_all_that_a_kit_runs_can_be_rewritten():
+def test_all_that_a_kit_runs_can_be_rewritten(for_python_3_12):
     folders = ("isles", "brokers", "ops", "outer", "proto", "workers", "benchmarks/gpu", "tests/gpu", "tests/support")
     for path in (path for folder in folders for path in (ROOT / folder).rglob("*.py")):
         assert ast.parse(for_python_3_12(path.read_text()), path.name, feature_version=(3, 12)).body

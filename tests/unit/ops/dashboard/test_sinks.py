@@ -1,6 +1,5 @@
 """Sinks get each point once, across restarts and failures."""
 
-import sys
 from contextlib import closing
 from dataclasses import replace
 from queue import Queue
@@ -8,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from isles.ops.dashboard import sinks
 from isles.ops.dashboard.sinks import SinkWriter, TensorBoardSink, WandbSink
 from isles.ops.monitor.view import Health, History, Point, RunView
 from isles.proto.errors import UsageError
@@ -63,7 +63,7 @@ def test_a_folder_has_the_name_of_its_run_unless_it_was_begun_under_another(tmp_
 
 @pytest.mark.parametrize("variable", [None, "chosen"])
 def test_wandb_keeps_the_id_and_gets_the_name_and_the_settings(monkeypatch, variable):
-    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    monkeypatch.setitem(vars(sinks), "wandb", wandb := Mock())
     wandb.setup().settings.run_name, wandb.init().summary = variable, {}
     SinkWriter(WandbSink("project", lambda: {"run.seed": 3}), lambda: replace(view_of(1), name="first"), print).close()
     assert [wandb.init.call_args.kwargs[key] for key in ("id", "name")] == ["demo-aa", variable or "first"]
@@ -71,7 +71,7 @@ def test_wandb_keeps_the_id_and_gets_the_name_and_the_settings(monkeypatch, vari
 
 
 def test_a_chosen_wandb_id_survives_a_restart_and_differs_for_the_next_run(monkeypatch):
-    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    monkeypatch.setitem(vars(sinks), "wandb", wandb := Mock())
     monkeypatch.setenv("WANDB_RUN_ID", "new")
     wandb.init.return_value.summary = {}
     for store in ("aa", "aa", "bb"):

@@ -57,7 +57,7 @@ BROKEN = {
     "value.csv": ("body,kind\nhello,text\nbye,mail\n", ", line 2: .*'body', 'kind'"),
     "latin.txt": (b"a\ncaf\xe9\n", ", line 2: byte 0xe9 is not UTF-8"),
     "cut.txt.gz": (gzip.compress(b"some text")[:-9], ": "),
-    "cut.txt.zst": (zstandard.compress(b"some text")[:-2], ": .*truncated"),
+    "cut.txt.zst": (zstandard.compress(b"some text")[:-2], ": .*ended before the end"),
     "bad.parquet": ("not a table", ": "),
     "odd.bin": (b"\1\0\2\0\3", ": "),
     "empty.jsonl": ("", " has no usable train examples"),
