@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from isles.proto.errors import ManifestError, UsageError
-from isles.workers.learner.private_names import fsdp_groups_of
+from isles.workers.learner.private_names import fsdp_groups_of, root_mesh_of
 from isles.workers.learner.tensors.dtensors import is_dtensor
 
 
@@ -94,7 +94,7 @@ def _check_sharding(model: nn.Module, *, has_group: bool) -> None:
 
 def _check_root_mesh(mesh: Any, linked: list[int], data_ranks: list[int], *, has_group: bool) -> None:
     """Refuse parallelism that shows only in the mesh from which `mesh` was sliced."""
-    root = vars(mesh).get("_root_mesh") or mesh
+    root = root_mesh_of(mesh) or mesh
     same_batch = _peers(root, "cp", "context")
     if any(rank in data_ranks or rank not in linked for rank in same_batch if rank != dist.get_rank()):
         raise ManifestError(

@@ -55,7 +55,6 @@ class CostMeter:
 
     def __init__(self, sizes: Sequence[int], *, shares_cpu: bool) -> None:
         """`sizes` are the values in each fragment. With `shares_cpu`, background coding takes time from training."""
-        sizes = [1] * (sizes + 1) if isinstance(sizes, int) else sizes
         self._sizes = sizes
         self._overheads: tuple[Measure, ...] = BLOCKING + BACKGROUND if shares_cpu else BLOCKING
         self._meters = {measure: WorkMeter(sizes) for measure in get_args(Measure)}

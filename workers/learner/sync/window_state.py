@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from isles.proto.codec.torch_codec import HOST
-from isles.workers.learner import private_names
 from isles.workers.learner.devices.pinned import allocate_plain
 from isles.workers.learner.devices.uploads import upload
 from isles.workers.learner.sync.directions import Directions
@@ -45,7 +44,7 @@ class WindowState:
         out = torch.empty(size, dtype=torch.float32, device=self._device) if buffer is None else buffer[:size]
         groups = self._operands(out, is_writing=False)
         if self._is_plain(groups):
-            private_names.foreach_copy(*zip(*groups, strict=True))
+            torch.foreach.copy_(*zip(*groups, strict=True))
         else:
             read_exact(groups)
         return out
@@ -54,7 +53,7 @@ class WindowState:
         groups = self._operands(correction, is_writing=True)
         if self._is_plain(groups):
             corrections, lives = zip(*groups, strict=True)
-            private_names.foreach_sub(lives, corrections)
+            torch.foreach.sub_(lives, corrections)
         else:
             subtract_exact(groups)
 

@@ -9,7 +9,6 @@ from torch import nn
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.rules.sizing import FRAGMENT_VALUES
 from isles.proto.run.manifest import Manifest, TensorSlice
-from isles.workers.learner import private_names
 from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, allows_threads
 from isles.workers.learner.tensors.slots import (
@@ -150,7 +149,7 @@ class FlatModel:
     def subtract(self, fragment: int, correction: FlatViews) -> None:
         """Subtract `correction` from a fragment's exact values, in one allocation-free pass where possible."""
         if (native_params := self._exact_on_host(fragment)) is not None:
-            private_names.foreach_sub(native_params, correction.parts)
+            torch.foreach.sub_(native_params, correction.parts)
         else:
             subtract_exact(operands(list(zip(self._slots[fragment], correction.parts, strict=True)), is_writing=True))
 

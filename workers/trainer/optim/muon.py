@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
 from isles.proto.errors import ConfigError
-from isles.workers.learner.private_names import foreach_add, foreach_lerp, foreach_mul
 from isles.workers.learner.tensors.dtensors import box_of, cut, is_dtensor, local
 
 Rule = Literal["matrix", "stack", "adamw"]
@@ -114,7 +113,7 @@ class Muon(Optimizer):
     def _step_muon(self, parameters: list[Any], group: dict[str, Any]) -> None:
         rate, beta = float(group["lr"]), group["betas"][0]
         momenta = self._buffers(parameters, "momentum_buffer", torch.zeros_like)
-        foreach_lerp(momenta, [local(one.grad) for one in parameters], 1 - beta)
+        torch.foreach.lerp_(momenta, [local(one.grad) for one in parameters], 1 - beta)
         for batch in _batches(parameters):
             directions, shape = self._directions(batch, beta), batch[0].shape
             rows, columns = shape[-2:] if group["rule"] == "stack" else (shape[0], math.prod(shape[1:]))
@@ -130,9 +129,9 @@ class Muon(Optimizer):
             ]
             values = [local(one) for one in batch]
             if group["weight_decay"]:
-                foreach_mul(values, 1 - rate * group["weight_decay"])
+                torch.foreach.mul_(values, 1 - rate * group["weight_decay"])
             scale = UPDATE_RMS * math.sqrt(max(rows, columns))
-            foreach_add(values, updates, alpha=-rate * scale)
+            torch.foreach.add_(values, updates, alpha=-rate * scale)
 
     def _directions(self, batch: list[Any], beta: float) -> Tensor:
         """Stack the Nesterov momenta of parameters of one shape, gathering those that are sharded."""

@@ -1,4 +1,4 @@
-"""A private name that a library drops gives a fallback or a clear error, and never breaks the import of `Learner`."""
+"""A private name that a library drops gives a clear error, and never breaks the import of `Learner`."""
 
 import subprocess
 import sys
@@ -26,10 +26,10 @@ def test_the_libraries_have_each_name(name):
 
 
 def test_a_missing_global_is_reported_with_the_library_and_its_version(monkeypatch):
-    monkeypatch.delattr(torch, "_foreach_sub_")
+    monkeypatch.delattr(torch.nn.modules.batchnorm, "_BatchNorm")
     with pytest.raises(UsageError) as raised:
-        from isles.workers.learner.private_names import foreach_sub  # noqa: F401
-    assert f"torch {torch.__version__} has no torch._foreach_sub_" in str(raised.value)
+        from isles.workers.learner.private_names import BatchNorm  # noqa: F401
+    assert f"torch {torch.__version__} has no torch.nn.modules.batchnorm._BatchNorm" in str(raised.value)
 
 
 def test_a_missing_member_is_reported_with_the_library_and_its_version():
