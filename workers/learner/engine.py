@@ -17,6 +17,7 @@ from isles.proto.run.features import AUTO_OUTER_STEP, STEP_SCALING
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.advice import advised
+from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.loader_signals import protect_loader_workers
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
 from isles.workers.learner.seeding import DATA_SEEDS
@@ -285,7 +286,7 @@ class Engine:
         total: int = 0,
         groups: Sequence[ShardGroup] = (),
     ) -> None:
-        self.session.request_shards(*parse_shards(num_wanted, returned, total, groups), groups)
+        self.session.request_shards(RequestShards(*parse_shards(num_wanted, returned, total, groups), tuple(groups)))
 
     def request_steps(self, ask: AskSteps) -> None:
         """Ask the broker for step numbers. The answer appears in `view.step_block`."""

@@ -1,11 +1,11 @@
-"""The interface between `Learner` and its two implementations."""
+"""The interface between the engine and its sessions, with what they all share."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from typing import Protocol
 
 from isles.proto.errors import UsageError
-from isles.proto.messages import ShardGroup
 from isles.proto.run.record import RunRecord
+from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.view import View
@@ -16,17 +16,29 @@ class LearnerSession(Protocol):
 
     label: str
     """The learner ID for messages, or a placeholder until it is known."""
-    has_left: bool
+    has_left: bool = False
     """Whether the learner has drained or was closed after it started."""
-    holds_final: bool | None
+    holds_final: bool | None = None
     """The result of `Learner.load_final_weights`; None before that."""
+    _view: View | None = None
 
     @property
-    def is_started(self) -> bool: ...
+    def is_started(self) -> bool:
+        return self._view is not None
 
     @property
     def view(self) -> View:
         """The learner's properties. Raises UsageError before `start`."""
+        if self._view is None:
+            raise not_started(self.label)
+        return self._view
+
+    def check_active(self) -> None:
+        """Raise UsageError unless the learner is in its run."""
+        if self.has_left:
+            raise UsageError(f"Worker {self.label} has left the run. Create a new Learner to continue training.")
+        if self._view is None:
+            raise not_started(self.label)
 
     @property
     def record(self) -> RunRecord: ...
@@ -51,6 +63,7 @@ class LearnerSession(Protocol):
 
     def ends_loop(self) -> bool:
         """Return `Learner.budget_reached`."""
+        return self.view.budget_reached
 
     def await_peers(self) -> None:
         """Keep a loop that is about to end at `budget_reached` until the peers' work is merged or lost."""
@@ -65,9 +78,7 @@ class LearnerSession(Protocol):
     def shared_signal(self, number: int) -> int:
         """Return the highest of the ranks' signal numbers, or 0 until one has made `should_stop` true."""
 
-    def request_shards(
-        self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
-    ) -> None: ...
+    def request_shards(self, request: RequestShards) -> None: ...
 
     def begin_validation(self) -> None:
         """Make the model compute with the global parameters."""
@@ -99,8 +110,3 @@ class LearnerSession(Protocol):
 def not_started(label: str) -> UsageError:
     """Return the error for a call that needs a started learner."""
     return UsageError(f"Worker {label} has not been started. Use it inside a `with learner:` block.")
-
-
-def already_left(label: str) -> UsageError:
-    """Return the error for a call that needs a learner that is still in its run."""
-    return UsageError(f"Worker {label} has left the run. Create a new Learner to continue training.")

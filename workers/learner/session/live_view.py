@@ -1,6 +1,8 @@
 """Compute the `View` of a worker in a run, and copy it to the other ranks."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final
 
 from isles.proto.messages import Workload
@@ -9,144 +11,88 @@ from isles.workers.learner.session.saved_state import SavedState
 from isles.workers.learner.view import View
 
 
+def _computed(read: Callable[[Components], object]) -> property:
+    return property(lambda view: read(view.parts))
+
+
+def _shards(parts: Components) -> dict[int, int]:
+    cursor = parts.machine.cursor
+    return {shard: max(taken, cursor.get(shard, 0)) for shard, taken in parts.comm_thread.shards.items()}
+
+
+def _rate_change(parts: Components) -> dict[str, Any] | None:
+    change = parts.run_progress.record.last_rate_change
+    return None if change is None else change.model_dump()
+
+
+def _step_block(parts: Components) -> tuple[int, dict[str, Any]] | None:
+    block = parts.comm_thread.step_block
+    return None if block is None else (block[0], block[1].model_dump())
+
+
+def _best_loss(parts: Components) -> float:
+    state, own = parts.comm_thread.watch.state, parts.validation.best_loss
+    return own if state is None or state.best_loss is None else min(own, state.best_loss)
+
+
+def _is_finished(parts: Components) -> bool:
+    state = parts.comm_thread.watch.state
+    return parts.run_progress.is_training_over or (state is not None and state.is_cut_short)
+
+
+def _scaling(parts: Components) -> tuple[float, float]:
+    scaling = parts.comm_thread.watch.scaling
+    return (1.0, 0.0) if scaling is None else (scaling.num_learners, scaling.peak_rate)
+
+
+def _state(parts: Components) -> dict[str, Any]:
+    return SavedState(
+        run=parts.run_progress.record.run,
+        store=parts.store,
+        num_steps=parts.machine.num_steps,
+        tokens=parts.own_progress.tokens,
+        cursor=dict(parts.machine.cursor),
+        is_copy_by_key=parts.executor.is_copy_by_key,
+        num_rollbacks=len(parts.run_progress.record.rollbacks),
+    ).model_dump(mode="json")
+
+
+@dataclass
 class LiveView:
     """The fields of `View`, computed on each read."""
 
-    def __init__(self, parts: Components) -> None:
-        self._parts = parts
+    parts: Components
 
-    @property
-    def is_awaiting_shards(self) -> bool:
-        return self._parts.comm_thread.answered_request is not self._parts.shard_request
-
-    @property
-    def shards(self) -> dict[int, int]:
-        """Defined after `is_awaiting_shards`, so that a copy includes an answer that arrives between the two."""
-        cursor = self._parts.machine.cursor
-        return {shard: max(taken, cursor.get(shard, 0)) for shard, taken in self._parts.comm_thread.shards.items()}
-
-    @property
-    def name(self) -> str:
-        return self._parts.machine.learner
-
-    @property
-    def data_seed(self) -> int:
-        return self._parts.data_seed
-
-    @property
-    def budget(self) -> dict[str, Any]:
-        return self._parts.run_progress.record.budget.model_dump()
-
-    @property
-    def budget_cuts(self) -> list[dict[str, Any]]:
-        return [cut.model_dump() for cut in self._parts.run_progress.record.budget_cuts]
-
-    @property
-    def rate_change(self) -> dict[str, Any] | None:
-        change = self._parts.run_progress.record.last_rate_change
-        return None if change is None else change.model_dump()
-
-    @property
-    def rollbacks(self) -> list[dict[str, Any]]:
-        return [rollback.model_dump() for rollback in self._parts.run_progress.record.rollbacks]
-
-    @property
-    def tokens(self) -> int:
-        return self._parts.own_progress.tokens
-
-    @property
-    def num_steps(self) -> int:
-        return self._parts.machine.num_steps
-
-    @property
-    def progress(self) -> float:
-        return self._parts.run_progress.progress
-
-    @property
-    def merged_progress(self) -> float:
-        return self._parts.run_progress.merged_progress
-
-    @property
-    def work_done(self) -> float:
-        return self._parts.run_progress.work_done
-
-    @property
-    def step_block(self) -> tuple[int, dict[str, Any]] | None:
-        block = self._parts.comm_thread.step_block
-        return None if block is None else (block[0], block[1].model_dump())
-
-    @property
-    def best_loss(self) -> float:
-        state, own = self._parts.comm_thread.watch.state, self._parts.validation.best_loss
-        return own if state is None or state.best_loss is None else min(own, state.best_loss)
-
-    @property
-    def budget_reached(self) -> bool:
-        return self._parts.run_progress.budget_reached
-
-    @property
-    def is_validation_due(self) -> bool:
-        return self._parts.validation.is_due(self._parts.run_progress)
-
-    @property
-    def is_finished(self) -> bool:
-        state = self._parts.comm_thread.watch.state
-        return self._parts.run_progress.is_training_over or (state is not None and state.is_cut_short)
-
-    @property
-    def stays_not_finite(self) -> bool:
-        return self._parts.executor.non_finite.must_stop
-
-    @property
-    def is_connected(self) -> bool:
-        return self._parts.comm_thread.is_connected
-
-    @property
-    def versions(self) -> dict[int, int]:
-        return self._parts.machine.versions
-
-    @property
-    def workload(self) -> Workload | None:
-        return self._parts.run_progress.workload
-
-    @property
-    def scaling(self) -> tuple[float, float]:
-        scaling = self._parts.comm_thread.watch.scaling
-        return (1.0, 0.0) if scaling is None else (scaling.num_learners, scaling.peak_rate)
-
-    @property
-    def decay_lengthening(self) -> float:
-        return self._parts.comm_thread.decay_lengthening
-
-    @property
-    def unreported_decay(self) -> list[int]:
-        return [slot for slots in self._parts.comm_thread.unreported.values() for slot in slots]
-
-    @property
-    def has_parameter_copies(self) -> bool:
-        return any(self._parts.executor.is_copy_by_key.values())
-
-    @property
-    def seconds_blocked(self) -> float:
-        return self._parts.own_progress.seconds_blocked
-
-    @property
-    def seconds_waited(self) -> float:
-        return self._parts.own_progress.seconds_waited
-
-    @property
-    def state(self) -> dict[str, Any]:
-        parts = self._parts
-        return SavedState(
-            run=parts.run_progress.record.run,
-            store=parts.store,
-            num_steps=self.num_steps,
-            tokens=self.tokens,
-            cursor=dict(parts.machine.cursor),
-            is_copy_by_key=parts.executor.is_copy_by_key,
-            num_rollbacks=len(parts.run_progress.record.rollbacks),
-        ).model_dump(mode="json")
-
+    is_awaiting_shards = _computed(lambda parts: parts.comm_thread.answered_request is not parts.shard_request)
+    shards = _computed(_shards)
+    """Defined after `is_awaiting_shards`, so that a copy includes an answer that arrives between the two."""
+    name = _computed(lambda parts: parts.machine.learner)
+    data_seed = _computed(lambda parts: parts.data_seed)
+    budget = _computed(lambda parts: parts.run_progress.record.budget.model_dump())
+    budget_cuts = _computed(lambda parts: [cut.model_dump() for cut in parts.run_progress.record.budget_cuts])
+    rate_change = _computed(_rate_change)
+    rollbacks = _computed(lambda parts: [one.model_dump() for one in parts.run_progress.record.rollbacks])
+    tokens = _computed(lambda parts: parts.own_progress.tokens)
+    num_steps = _computed(lambda parts: parts.machine.num_steps)
+    progress = _computed(lambda parts: parts.run_progress.progress)
+    merged_progress = _computed(lambda parts: parts.run_progress.merged_progress)
+    work_done = _computed(lambda parts: parts.run_progress.work_done)
+    step_block = _computed(_step_block)
+    best_loss = _computed(_best_loss)
+    budget_reached = _computed(lambda parts: parts.run_progress.budget_reached)
+    is_validation_due = _computed(lambda parts: parts.validation.is_due(parts.run_progress))
+    is_finished = _computed(_is_finished)
+    stays_not_finite = _computed(lambda parts: parts.executor.non_finite.must_stop)
+    is_connected = _computed(lambda parts: parts.comm_thread.is_connected)
+    versions = _computed(lambda parts: parts.machine.versions)
+    workload = _computed(lambda parts: parts.run_progress.workload)
+    scaling = _computed(_scaling)
+    decay_lengthening = _computed(lambda parts: parts.comm_thread.decay_lengthening)
+    unreported_decay = _computed(lambda parts: list(chain.from_iterable(parts.comm_thread.unreported.values())))
+    has_parameter_copies = _computed(lambda parts: any(parts.executor.is_copy_by_key.values()))
+    seconds_blocked = _computed(lambda parts: parts.own_progress.seconds_blocked)
+    seconds_waited = _computed(lambda parts: parts.own_progress.seconds_waited)
+    state = _computed(_state)
     num_peers = View.num_peers
 
 

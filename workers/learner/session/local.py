@@ -10,7 +10,7 @@ from typing import Final, SupportsInt, cast
 
 from isles.proto.client.connection import Connection
 from isles.proto.errors import ScriptError, UsageError
-from isles.proto.messages import Finish, Message, Pace, ShardGroup
+from isles.proto.messages import Finish, Message, Pace
 from isles.proto.observability.logs import Logger
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
@@ -26,7 +26,7 @@ from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler
 from isles.workers.learner.session.best_scores import BestScores
 from isles.workers.learner.session.components import Components
-from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
+from isles.workers.learner.session.interface import LearnerSession, not_started
 from isles.workers.learner.session.last_work import await_last_work
 from isles.workers.learner.session.live_view import LiveView
 from isles.workers.learner.session.model_access import LocalAccess, ModelAccess
@@ -52,8 +52,6 @@ class LocalSession(LearnerSession):
 
     def __init__(self, options: Options) -> None:
         self.label = options.hello.id or "(unnamed)"
-        self.has_left = False
-        self.holds_final: bool | None = None
         self.loaded: SavedState | None = None
         """The state from `Learner.load_state_dict`."""
         self.metrics = MetricWindow(options.optimizers[0])
@@ -75,25 +73,11 @@ class LocalSession(LearnerSession):
     # ------------------------------------------------------------------------------------------------------------ state
 
     @property
-    def is_started(self) -> bool:
-        return self._parts is not None
-
-    @property
     def parts(self) -> Components:
         """The components. Raises UsageError before `start`."""
         if self._parts is None:
             raise not_started(self.label)
         return self._parts
-
-    @property
-    def _active_parts(self) -> Components:
-        if self.has_left:
-            raise already_left(self.label)
-        return self._parts or self.parts  # one call less in every step
-
-    @property
-    def view(self) -> View:
-        return cast(View, LiveView(self.parts))
 
     @property
     def record(self) -> RunRecord:
@@ -153,6 +137,7 @@ class LocalSession(LearnerSession):
         self._log = startup.log
         self._progress_log = startup.progress_log
         self._parts = startup.join(self._must_stop)
+        self._view = cast(View, LiveView(self._parts))
         self._parts.run_progress.counts_peers = self._counts_peers
         self._parts.own_progress.thread.claim()
         if PRIVATE_SITES in self.record.features:
@@ -165,7 +150,7 @@ class LocalSession(LearnerSession):
         comm_thread = self._parts.comm_thread if may_send else None
         self._best_scores = BestScores(comm_thread, self._identity.folder, self._parts.store)
         if self._options.num_shards:
-            self.request_shards(self._options.num_shards, {}, 0)
+            self.request_shards(RequestShards(self._options.num_shards, {}))
 
     # --------------------------------------------------------------------------------------------------------- training
 
@@ -200,7 +185,8 @@ class LocalSession(LearnerSession):
 
     def take_step(self, step: StepReport) -> None:
         """Record one inner step of the whole learner."""
-        parts = self._active_parts
+        self.check_active()
+        parts = self.parts
         parts.executor.timeline.end_step()
         own_progress, begun = parts.own_progress, self._options.clock.now()
         own_progress.thread.claim()
@@ -303,7 +289,8 @@ class LocalSession(LearnerSession):
 
     def flush(self, timeout_seconds: float, *, may_end: bool = True) -> bool:
         """See `Learner.flush`. With `may_end`, a finished run's model may become final without more work from here."""
-        parts, begun = self._active_parts, self._options.clock.now()
+        self.check_active()
+        parts, begun = self.parts, self._options.clock.now()
         parts.run_progress.was_short_at_step = False
         parts.executor.check_model()
         if self._is_flushing:
@@ -338,13 +325,11 @@ class LocalSession(LearnerSession):
     def shared_signal(self, number: int) -> int:
         return number if number and self.stop_requested else 0
 
-    def request_shards(
-        self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
-    ) -> None:
-        parts = self._active_parts
-        parts.machine.release_shards(returned)
-        parts.shard_request = RequestShards(num_wanted, dict(returned), total, tuple(groups))
-        parts.comm_thread.submit(parts.shard_request)
+    def request_shards(self, request: RequestShards) -> None:
+        self.check_active()
+        self.parts.machine.release_shards(request.returned)
+        self.parts.shard_request = request
+        self.parts.comm_thread.submit(request)
 
     def ignore_peers(self) -> None:
         """See `Learner.ignore_peers`."""
@@ -355,9 +340,10 @@ class LocalSession(LearnerSession):
     # ------------------------------------------------------------------------------------------------------- validation
 
     def begin_validation(self) -> None:
-        parts = self.parts if self.holds_final is not None else self._active_parts
-        final_versions = parts.machine.versions if self.holds_final else None
-        parts.validation.begin(parts.run_progress, final_versions)
+        if self.holds_final is None:
+            self.check_active()
+        final_versions = self.parts.machine.versions if self.holds_final else None
+        self.parts.validation.begin(self.parts.run_progress, final_versions)
 
     def end_validation(self) -> None:
         if self._parts is not None:
@@ -376,8 +362,6 @@ class LocalSession(LearnerSession):
         parts.own_progress.restart_step_timer()
 
     def is_best(self, metric: str, score: float, *, greater_is_better: bool) -> bool:
-        if not self.is_started:
-            raise not_started(self.label)
         return self._best_scores.is_best(metric, score, self._ask, greater_is_better=greater_is_better)
 
     def _ask(self, message: Message) -> Message | None:

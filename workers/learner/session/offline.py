@@ -2,15 +2,16 @@
 
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import cached_property
 from typing import Any
 
 from isles.proto.messages import SHARDS_MAX, ShardGroup
 from isles.proto.run.record import RunRecord
+from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.privacy.guard import PrivacyGuard
-from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
+from isles.workers.learner.session.interface import LearnerSession
 from isles.workers.learner.session.model_access import GroupAccess, LocalAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.ranks import RankSession
@@ -25,24 +26,11 @@ class OfflineSession(LearnerSession):
 
     def __init__(self, options: Options, inner: LearnerSession) -> None:
         self.label = inner.label
-        self.has_left = False
-        self.holds_final: bool | None = None
         self._options, self._inner = options, inner
         self._group = inner.group if isinstance(inner, RankSession) else None
         self._resources = ExitStack()
-        self._view: View | None = None
         self._tensors: ModelTensors
         self._cursors: dict[int, int] = {}
-
-    @property
-    def is_started(self) -> bool:
-        return self._view is not None
-
-    @property
-    def view(self) -> View:
-        if self._view is None:
-            raise not_started(self.label)
-        return self._view
 
     @property
     def record(self) -> RunRecord:
@@ -82,7 +70,7 @@ class OfflineSession(LearnerSession):
             _ = self.record
         if (privacy := options.privacy) is not None:
             privacy.start(self._open_ledger(privacy), self.ends_loop)
-        self.request_shards(options.num_shards, {}, 0)
+        self.request_shards(RequestShards(options.num_shards, {}))
 
     @abstractmethod
     def _open_ledger(self, privacy: PrivacyGuard) -> int:
@@ -93,8 +81,7 @@ class OfflineSession(LearnerSession):
         return self._inner.call("offline", lead, prepare) if isinstance(self._inner, RankSession) else lead([prepare()])
 
     def step(self, report: Callable[[], StepReport]) -> None:
-        if self.has_left:
-            raise already_left(self.label)
+        self.check_active()
         view, step = self.view, report()
 
         def count(tokens: list[int]) -> tuple[int, float]:
@@ -119,13 +106,12 @@ class OfflineSession(LearnerSession):
 
     # ------------------------------------------------------------------------------------------- in place of the broker
 
-    def request_shards(
-        self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
-    ) -> None:
+    def request_shards(self, request: RequestShards) -> None:
         """Lease the least-read shards."""
-        self._move_cursors(returned)
-        held = self.view.shards.keys() - returned.keys()
-        for group in groups or [ShardGroup(first=0, end=total or SHARDS_MAX, num_wanted=num_wanted)]:
+        self._move_cursors(request.returned)
+        held = self.view.shards.keys() - request.returned.keys()
+        end = request.num_shards or SHARDS_MAX
+        for group in request.groups or [ShardGroup(first=0, end=end, num_wanted=request.num_wanted)]:
             free = [shard for shard in range(group.first, group.end) if shard not in held]
             num_missing = group.num_wanted - (group.end - group.first - len(free))
             held.update(sorted(free, key=lambda shard: self._cursors.get(shard, 0))[: max(0, num_missing)])
@@ -143,9 +129,6 @@ class OfflineSession(LearnerSession):
 
     def flush(self, timeout_seconds: float) -> bool:
         return True
-
-    def ends_loop(self) -> bool:
-        return self.view.budget_reached
 
     def poll(self) -> None:
         self._on_leader(len)  # which tells all ranks of a request to stop

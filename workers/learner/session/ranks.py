@@ -6,17 +6,17 @@ reads that copy too, so all ranks take the same branches.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from isles.proto.messages import ShardGroup
 from isles.proto.run.budget_cuts import BudgetCut
 from isles.proto.run.record import Budget, RateChange, Rollback, RunRecord
 from isles.workers.learner.checks.owner import REFUSALS
+from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.distributed.group import RankGroup
 from isles.workers.learner.distributed.topology import Topology
-from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
+from isles.workers.learner.session.interface import LearnerSession, not_started
 from isles.workers.learner.session.live_view import pack_view, unpack_view
 from isles.workers.learner.session.local import LocalSession
 from isles.workers.learner.session.model_access import GroupAccess
@@ -35,8 +35,6 @@ class RankSession(LearnerSession):
 
     def __init__(self, options: Options, local: LocalSession, topology: Topology) -> None:
         self.label = local.label
-        self.has_left = False
-        self.holds_final: bool | None = None
         self._options = options
         self._local = local
         self.group = RankGroup(
@@ -50,22 +48,11 @@ class RankSession(LearnerSession):
             timeout_seconds=options.join_timeout_seconds,
             should_stop=options.should_stop,
         )
-        self._view: View | None = None
         self._record: RunRecord | None = None
         self._has_lost_broker = False
         self._drain_result: bool | None = None
 
     # ------------------------------------------------------------------------------------------------------------ state
-
-    @property
-    def is_started(self) -> bool:
-        return self._view is not None
-
-    @property
-    def view(self) -> View:
-        if self._view is None:
-            raise not_started(self.label)
-        return self._view
 
     @property
     def record(self) -> RunRecord:
@@ -119,9 +106,6 @@ class RankSession(LearnerSession):
         self._call_on_model("step", lead, lambda: _pack_step(report()))
         self._local.follow_decay(self.view, self.record)
 
-    def ends_loop(self) -> bool:
-        return self.view.budget_reached
-
     def await_peers(self) -> None:
         if self.view.budget_reached:
             self._call_on_model("wait for peers", lambda _: self._local.await_peers())
@@ -138,13 +122,11 @@ class RankSession(LearnerSession):
     def shared_signal(self, number: int) -> int:
         return int(self.call("signal", max, lambda: int(number))) if self.stop_requested else 0
 
-    def request_shards(
-        self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
-    ) -> None:
-        self._check_active()
+    def request_shards(self, request: RequestShards) -> None:
+        self.check_active()
         self.view.is_awaiting_shards = True  # until the next call brings the leader's value
         if self.group.calls.channel.is_leader:
-            self._local.request_shards(num_wanted, returned, total, groups)
+            self._local.request_shards(request)
 
     def begin_validation(self) -> None:
         if self.holds_final is None:
@@ -189,15 +171,9 @@ class RankSession(LearnerSession):
         self.has_left = self.is_started
         self._local.close()
 
-    def _check_active(self) -> None:
-        if self.has_left:
-            raise already_left(self.label)
-        if not self.is_started:
-            raise not_started(self.label)
-
     def _call_on_model(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call that may read or write the parameters."""
-        self._check_active()
+        self.check_active()
         return self.call(name, lead, prepare)
 
     def call(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
