@@ -97,7 +97,7 @@ def train(arguments: argparse.Namespace) -> None:
     num_values = sum(parameter.numel() for parameter in model.parameters())
     fragment = num_values // NUM_FRAGMENTS
     if learner is not None:
-        fragment = max(learner.engine.parts.executor._flat.num_values)
+        fragment = max(learner.engine.parts.executor.flat.num_values)
         learner.close()
     print(json.dumps({"peak": cost.peak_bytes, "values": num_values, "fragment": fragment, "steps": num_steps}))
 

@@ -195,7 +195,7 @@ def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
             raise SystemExit(
                 f"fragment {fragment}: the learner's values are not those of version {heads[fragment].version}"
             )
-        live = executor._flat.gather(fragment)
+        live = executor.flat.gather(fragment)
         difference = max(difference, float(torch.max(torch.abs(live - anchor))))
     sizes = {"parameters": status.num_parameters, "fragments": len(heads), "rounds": status.totals.rounds_committed}
     return {**sizes, "checked": fragments, "difference": difference}

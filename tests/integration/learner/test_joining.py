@@ -11,7 +11,7 @@ from isles.proto.errors import ManifestError, ManifestMismatchError, RefusedErro
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.learner.comm import join
+from isles.workers.learner.session import join
 from support.wait import WAIT_SECONDS
 
 

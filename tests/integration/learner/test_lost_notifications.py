@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from isles.workers.learner.comm import join
 from isles.workers.learner.comm import thread as comm_thread
+from isles.workers.learner.session import join
 
 pytestmark = pytest.mark.long
 

@@ -82,7 +82,7 @@ def test_mixed_model_restarts_bit_for_bit(make_cluster: Callable[..., Any], tmp_
         assert second.learner.num_steps == first.learner.num_steps
         for name, tensor in model.state_dict().items():
             assert torch.equal(other.state_dict()[name], tensor), name
-        flats = [toy.learner.engine.parts.executor._flat for toy in (first, second)]
+        flats = [toy.learner.engine.parts.executor.flat for toy in (first, second)]
         for fragment in range(4):
             assert torch.equal(*(flat.gather(fragment) for flat in flats)), "exact values, too"
         residuals = flats[1].rounded(0)[1] | flats[1].rounded(1)[1] | flats[1].rounded(2)[1]

@@ -80,7 +80,7 @@ def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) 
         until(lambda: idle.learner.versions == heads, "the newest versions", between=step_without_work)
         executor = idle.learner.engine.parts.executor
         for fragment, held in executor.deltas.held.items():
-            assert torch.allclose(executor._flat.gather(fragment), held.values, atol=1e-5)
+            assert torch.allclose(executor.flat.gather(fragment), held.values, atol=1e-5)
         assert not torch.allclose(idle.values, first, atol=1e-3)
         assert distances(idle).abs().max() < 1e-5
         cluster.start_outer()  # the learners drain when they close

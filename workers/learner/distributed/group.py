@@ -1,53 +1,32 @@
 """The ranks of one learner, and the leader's operations on their whole model."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 import torch
-from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ConfigError, ManifestError
 from isles.proto.run.manifest import Manifest, Role, TensorSpec
-from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.distributed.calls import Calls
-from isles.workers.learner.distributed.channel import Channel
 from isles.workers.learner.distributed.flat import GroupFlatModel
 from isles.workers.learner.distributed.layout import Layout, RankReport
 from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
-from isles.workers.learner.distributed.topology import Topology
 from isles.workers.learner.tensors.inspection import NO_ROLES, ModelTensors, values_digest
 
 
 class RankGroup:
     """Exists on every rank. Its methods are for the leader, within a collective call."""
 
-    def __init__(
-        self,
-        topology: Topology,
-        model: nn.Module,
-        optimizers: Sequence[Optimizer],
-        *,
-        checks: Checks,
-        learner: str,
-        timeout_seconds: float,
-        should_stop: Callable[[], bool],
-        local_tensors: Sequence[str] = (),
-        averages: Mapping[str, Tensor] | None = None,
-    ) -> None:
-        self.calls = Calls(Channel(topology.ranks, timeout_seconds), should_stop)
-        self.rank = RankModel(model, optimizers, topology, learner, self.calls, checks, local_tensors)
-        self.rank.averages = averages or {}
+    def __init__(self, calls: Calls, rank: RankModel) -> None:
+        self.calls, self.rank = calls, rank
         self.layout: Layout
         self.flat: GroupFlatModel
         self.folder: Path
 
-    def describe(
-        self, model: nn.Module, stored: Collection[str] = (), roles: Mapping[str, Role] = NO_ROLES
-    ) -> ModelTensors:
+    def describe(self, stored: Collection[str] = (), roles: Mapping[str, Role] = NO_ROLES) -> ModelTensors:
         """Describe the whole model, as a single process would. The tensors themselves stay with the ranks."""
         reports = self.calls.ask(self.rank.report, list(stored), dict(roles))
         self.layout = layout = Layout([RankReport.model_validate_json(one) for one in reports])
@@ -59,19 +38,16 @@ class RankGroup:
             aliases={alias: owner for alias, owner in layout.aliases.items() if owner not in layout.local},
             parameters={},
             buffers={},
-            model=model,
+            model=self.rank.tensors.model,
             read_frozen=self._read_frozen,
             local_specs=tuple(spec for name, spec in layout.specs.items() if name in layout.local),
             local_aliases={alias: owner for alias, owner in layout.aliases.items() if owner in layout.local},
         )
 
-    def flatten(self, manifest: Manifest) -> GroupFlatModel:
+    def flatten(self, tensors: ModelTensors, manifest: Manifest) -> GroupFlatModel:
         """Return the flat view of the model that was last described. Raises ManifestError if its ranks differ."""
-        if unequal := [
-            one.name
-            for one in manifest.tensors
-            if one.role == "buffer_bits" and one.name in self.layout.unequal_buffers
-        ]:
+        copied = (one.name for one in manifest.tensors if one.role == "buffer_bits")
+        if unequal := [name for name in copied if name in self.layout.unequal_buffers]:
             raise ManifestError(
                 f"Buffer {unequal[0]!r} differs between the ranks, which would all get the first one's. Build them "
                 "from the same seed or file. If each rank needs its own, register it with persistent=False."
@@ -98,7 +74,7 @@ class RankGroup:
         verdicts = self.calls.ask(self.rank.check)
         agreed = {key: is_copy for one in reversed(verdicts) for key, is_copy in one.items()}
         if any(one != agreed for one in verdicts):
-            self.calls.ask(self.rank.adopt_copies, agreed)
+            self.calls.ask(self.rank.inner.adopt, agreed)
 
     def check_optimizer_state(self) -> None:
         """Raise ConfigError if replicas differ in their optimizer state keys. Only the first one's is saved."""

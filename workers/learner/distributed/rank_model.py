@@ -21,14 +21,14 @@ from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.connection import Tag
 from isles.workers.learner.distributed.follower_thread import serve_leader
 from isles.workers.learner.distributed.layout import RankReport
-from isles.workers.learner.distributed.shard_files import for_this_rank, shard_entries
+from isles.workers.learner.distributed.shard_files import for_this_rank, restore_local_state, shard_entries
 from isles.workers.learner.distributed.topology import Topology, fsdp_modules, is_a
 from isles.workers.learner.distributed.transfer import Tensors, Transfer
 from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.sync.part_deltas import PartDeltas, work_device
 from isles.workers.learner.tensors.dtensors import Part, box_of, box_size, cut, is_dtensor, local
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
-from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_averages, restore_parameters
+from isles.workers.learner.tensors.local_tensors import check_finite
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.samples import sample
 from isles.workers.learner.tensors.slots import TensorSlot, operands, read_exact, subtract_exact, write_exact
@@ -57,7 +57,8 @@ class RankModel:
         learner: str,
         calls: Calls,
         checks: Checks,
-        local_tensors: Sequence[str] = (),
+        local_tensors: Sequence[str],
+        averages: Mapping[str, torch.Tensor],
     ) -> None:
         self._model = model
         self._optimizers = optimizers
@@ -73,17 +74,16 @@ class RankModel:
         """The tensors and stripes that this rank holds, whole or in part."""
         self._checks = checks
         self.tensors: ModelTensors
-        self.averages: Mapping[str, torch.Tensor] = {}
+        self._averages = averages
         self.data_place: tuple[int, int] | None = None
         """The data rank and the number of data ranks."""
-        calls.register(self.report, self.assign, self.bind, self.start, self.check, self.read, self.write)
-        calls.register(self.is_finite, self.forget, self.sees, self.save, self.restore, self.adopt_copies)
         self.deltas: PartDeltas
-        calls.register(self.state_keys, self.open_deltas, self.follow, self.load, self.read_residual)
-        self._calls = calls
         self.swap = WeightSwap()
-        calls.register(self.swap_in)
-        calls.register(self.check_local_parameters)
+        self._calls = calls
+        calls.register(self.report, self.assign, self.bind, self.open_deltas, self.inner.start, self.inner.adopt)
+        calls.register(self.check, self.read, self.write, self.swap_in, self.follow, self.load, self.read_residual)
+        calls.register(self.is_finite, self.check_local_parameters, self.forget)
+        calls.register(self.sees, self.state_keys, self.save, self.restore)
 
     # --------------------------------------------------------------------------------------------------------- starting
 
@@ -93,7 +93,7 @@ class RankModel:
             raise ManifestError("ZeroRedundancyOptimizer is not supported. Shard with fully_shard (FSDP2) instead.")
         self._reshard()
         tensors = describe(self._model, stored, roles, local_tensors=self._local_tensors)
-        self.tensors = replace(tensors, averages=self.averages)
+        self.tensors = replace(tensors, averages=self._averages)
         check_optimizer(self._model, *self._optimizers)
         named = named_tensors(self._model, stored)
         self._frozen = {spec.name: named[spec.name] for spec in tensors.specs if spec.role == "frozen"}
@@ -155,10 +155,6 @@ class RankModel:
             lane = self._channel.lane(Tag.PAYLOADS)
             self._channel.connection.start_thread("payloads", lambda: serve_leader(lane, deltas))
 
-    def start(self) -> None:
-        """Install the hooks."""
-        self.inner.start()
-
     def close(self) -> None:
         """Remove the hooks, and free the deltas. Idempotent."""
         self.inner.close()
@@ -174,9 +170,6 @@ class RankModel:
         self._checks.before_checkpoint()
         self.inner.inspect()
         return self.inner.is_copy_by_key
-
-    def adopt_copies(self, is_copy_by_key: Mapping[str, bool]) -> None:
-        self.inner.adopt(is_copy_by_key)
 
     @torch.no_grad()
     def read(self, what: str, names: Sequence[str], dtype: str, *, wholes: Tensors | None = None) -> None:
@@ -313,16 +306,11 @@ class RankModel:
             raise StoreError(f"The checkpoint in {folder} changed while the ranks read it. Restart this worker.")
         checkpoint = for_this_rank(checkpoint, self.tensors, self._optimizers)
         with self.inner.restoring():
-            return self._restore(checkpoint)
+            differences = restore_local_state(checkpoint, self.tensors, self.inner, self.slots)
+            self._restore_fragments(checkpoint)
+        return differences
 
-    def _restore(self, checkpoint: Checkpoint) -> list[str]:
-        check_saved(self.tensors.local_parameters, checkpoint.buffers)
-        differences = self.inner.load(checkpoint.optimizer_state, checkpoint.shadows)
-        restore_parameters(self.tensors.local_parameters, checkpoint.buffers)
-        restore_averages(self.tensors.averages, checkpoint.buffers)
-        for name, buffer in self.tensors.buffers.items():
-            if name in checkpoint.buffers and not is_dtensor(buffer.tensor):
-                buffer.put(checkpoint.buffers[name], is_merged=name in self.slots)
+    def _restore_fragments(self, checkpoint: Checkpoint) -> None:
         for fragment, theta in checkpoint.thetas.items():
             for one in (one for one in self._manifest.slices(fragment) if one.name in self.slots):
                 slot, box = self.slots[one.name], self._parts[one.name].box
@@ -330,7 +318,6 @@ class RankModel:
                 if one.name in checkpoint.lives:
                     residual = checkpoint.lags.get(one.name)
                     slot.restore(cut(checkpoint.lives[one.name], box), None if residual is None else cut(residual, box))
-        return differences
 
 
 def dtype_named(name: str) -> torch.dtype:

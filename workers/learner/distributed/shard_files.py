@@ -26,9 +26,11 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import KEEP_LEDGER, ConfigError
 from isles.workers.learner.checkpoint import Checkpoint
 from isles.workers.learner.optimizers.declared_settings import DECLARED, DeclaredSettings
+from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.optimizers.state import KIND, pack
 from isles.workers.learner.tensors.dtensors import box_of, box_shape, box_size, cut, is_dtensor, local, whole_box
 from isles.workers.learner.tensors.inspection import ModelTensors, has_memory
+from isles.workers.learner.tensors.local_tensors import check_saved, restore_parameters
 from isles.workers.learner.tensors.names import named_tensors
 
 SHARD: Final = "shard"
@@ -100,6 +102,22 @@ def for_this_rank(checkpoint: Checkpoint, tensors: ModelTensors, optimizers: Seq
             buffers[name] = _assemble(local_parts[name], parameter, f"values of {name}")
     state = states[0] if len(states) == 1 else {"optimizers": states}
     return replace(checkpoint, optimizer_state=state, buffers=buffers)
+
+
+def restore_local_state(
+    checkpoint: Checkpoint, tensors: ModelTensors, optimizers: InnerOptimizers, merged: Container[str]
+) -> list[str]:
+    """Restore all but the fragments, and return what `InnerOptimizers.load` does. `merged` names their tensors."""
+    saved = checkpoint.buffers
+    check_saved(tensors.local_parameters, saved)
+    differences = optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
+    restore_parameters(tensors.local_parameters, saved)
+    if all(name in saved and saved[name].shape == one.shape for name, one in tensors.averages.items()):
+        restore_parameters(tensors.averages, saved)  # otherwise the checkpoint has no average, or another
+    for name, buffer in tensors.buffers.items():
+        if name in saved and not is_dtensor(buffer.tensor):
+            buffer.put(saved[name], is_merged=name in merged)
+    return differences
 
 
 def whole_buffers(checkpoint: Checkpoint) -> dict[str, Tensor]:

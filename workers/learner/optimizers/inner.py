@@ -43,19 +43,19 @@ class InnerOptimizers:
     """The optimizers' state and their copies of the parameters. Use it only on the training thread."""
 
     def __init__(self, given: Optimizer | Sequence[Optimizer]) -> None:
-        self._optimizers = as_optimizers(given)
-        self._is_single = len(self._optimizers) == 1
+        self.members = as_optimizers(given)
+        self._is_single = len(self.members) == 1
         self._copies = {
             "" if self._is_single else f"{number}.": OptimizerParamCopies(one)
-            for number, one in enumerate(self._optimizers)
+            for number, one in enumerate(self.members)
         }
         """By the prefix of the optimizer's keys in `is_copy_by_key`."""
-        self.name = " + ".join(type(one).__name__ for one in self._optimizers)
+        self.name = " + ".join(type(one).__name__ for one in self.members)
 
     @cached_property
     def declared(self) -> list[DeclaredSettings]:
         """The script's settings for each optimizer, as they were before `load` and `start`."""
-        return [DeclaredSettings(one) for one in self._optimizers]
+        return [DeclaredSettings(one) for one in self.members]
 
     def start(self) -> None:
         """Note the script's settings, and install the hooks that find parameter copies."""
@@ -96,7 +96,7 @@ class InnerOptimizers:
 
     def save(self, memory: HostMemory = NEW_MEMORY) -> dict[str, Any]:
         """Return a host copy of the state. Raises ConfigError if it cannot be checkpointed."""
-        pairs = zip(self._optimizers, self.declared, strict=True)
+        pairs = zip(self.members, self.declared, strict=True)
         states = [save_state(one, memory) | {DECLARED: declared.groups} for one, declared in pairs]
         return states[0] if self._is_single else {"optimizers": states}
 

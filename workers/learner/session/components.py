@@ -11,7 +11,6 @@ from isles.workers.learner.session.progress import OwnProgress
 from isles.workers.learner.session.validation import SiteValidation
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.inspection import ModelTensors
-from isles.workers.learner.tensors.swap import WeightSwap
 
 
 @dataclass(kw_only=True)
@@ -29,6 +28,5 @@ class Components:
     own_progress: OwnProgress
     checkpoints: CheckpointSchedule
     validation: SiteValidation
-    swap: WeightSwap
     shard_request: RequestShards | None = None
     """The latest request for data shards."""

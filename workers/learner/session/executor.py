@@ -21,11 +21,12 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.checkpoint import Checkpoint
-from isles.workers.learner.comm.queues import Discard, DropPayload, FetchVersion, Mailbox
+from isles.workers.learner.comm.queues import Discard, DropPayload, FetchVersion
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.pinned import has_streams
 from isles.workers.learner.devices.timeline import timeline_of
+from isles.workers.learner.distributed.shard_files import for_this_rank, restore_local_state
 from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.sync.costs import Measure
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
@@ -51,8 +52,8 @@ from isles.workers.learner.sync.non_finite import NonFiniteWatch
 from isles.workers.learner.sync.parts import Parts
 from isles.workers.learner.sync.state_machine import NOT_FINITE, SyncStateMachine
 from isles.workers.learner.tensors.flat import FlatModel
-from isles.workers.learner.tensors.inspection import BufferSlot
-from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_averages, restore_parameters
+from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.tensors.local_tensors import check_finite
 
 AWAIT_SECONDS: Final = 120.0
 """Longest wait without progress for a due version or an encoding; far longer than a healthy round."""
@@ -73,27 +74,24 @@ class SyncExecutor:
         machine: SyncStateMachine,
         flat: FlatModel,
         optimizer: Optimizer | Sequence[Optimizer],
-        buffers: Mapping[str, BufferSlot],
+        tensors: ModelTensors,
         *,
         should_stop: Callable[[], bool],
         clock: Clock,
         log: Logger,
-        local_parameters: Mapping[str, torch.Tensor] = frozendict(),
-        averages: Mapping[str, torch.Tensor] = frozendict(),
         check_model: Callable[[], None] = lambda: None,
         parts: Parts | None = None,
     ) -> None:
-        """Set up the executor. Checkpoints keep `buffers`, `local_parameters` and `averages`.
+        """Set up the executor. Checkpoints keep the buffers, local parameters and averages of `tensors`.
 
         `should_stop` ends waits. `check_model` runs before the model is read or written, and raises
         ManifestError if it has changed. Without `parts`, the host does all arithmetic.
         """
         self._machine = machine
-        self._flat = flat
+        self.flat = flat
         self._optimizers = InnerOptimizers(optimizer)
         self._check_model = check_model
-        self._buffers = buffers
-        self._local_parameters, self._averages = local_parameters, averages
+        self._tensors = tensors
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
@@ -108,17 +106,8 @@ class SyncExecutor:
         self._is_scanning = False
         self.is_inconsistent = False
         """Whether the state machine may be ahead of the model, because a call is running or was interrupted."""
-        self._comm_thread: CommThread
-        self._mailbox: Mailbox
-
-    @property
-    def comm_thread(self) -> CommThread:
-        """The communication thread. It is set after the checkpoint is restored."""
-        return self._comm_thread
-
-    @comm_thread.setter
-    def comm_thread(self, comm_thread: CommThread) -> None:
-        self._comm_thread, self._mailbox = comm_thread, comm_thread.mailbox
+        self.comm_thread: CommThread
+        """Set after the checkpoint is restored."""
 
     def start(self) -> None:
         """Install the optimizer hooks."""
@@ -135,10 +124,10 @@ class SyncExecutor:
 
         The state counts as inconsistent meanwhile: an interrupt would lose events, so no checkpoint may follow it.
         """
-        if self._mailbox.failure is not None:
-            raise self._mailbox.failure
+        if self.comm_thread.mailbox.failure is not None:
+            raise self.comm_thread.mailbox.failure
         was_inconsistent, self.is_inconsistent = self.is_inconsistent, True
-        for event in self._mailbox.take():
+        for event in self.comm_thread.mailbox.take():
             if isinstance(event, PayloadEncoded | PayloadFailed):
                 self._encoding.discard(event.id)
                 self._count_delta(event)
@@ -162,9 +151,9 @@ class SyncExecutor:
         if self.is_inconsistent:
             raise self._inconsistency_error()
         self.is_inconsistent = True
-        if not self._mailbox.is_quiet:
+        if not self.comm_thread.mailbox.is_quiet:
             self.dispatch_events()
-        self.non_finite.count_step(step, self._machine.cursor, self._comm_thread.shards)
+        self.non_finite.count_step(step, self._machine.cursor, self.comm_thread.shards)
         if step.tokens:
             self.deltas.observe_step()
         else:
@@ -186,7 +175,7 @@ class SyncExecutor:
 
     def _inconsistency_error(self) -> Exception:
         """Return the error for use after an interrupted call, when a contribution could undo other learners' work."""
-        return self._mailbox.failure or UsageError(
+        return self.comm_thread.mailbox.failure or UsageError(
             f"A step of worker {self._machine.learner} was interrupted halfway, so its sync state and parameters may "
             "disagree. Restart this process from the last checkpoint."
         )
@@ -200,7 +189,7 @@ class SyncExecutor:
         """Wait for the versions that a deterministic run must apply at this step, unless a stop is requested."""
         if not self._awaited:
             return
-        timer = StallTimer(self._await_seconds, self._clock.now, self._comm_thread.traffic.moved)
+        timer = StallTimer(self._await_seconds, self._clock.now, self.comm_thread.traffic.moved)
         while self._awaited and not self._should_stop():
             self._wait(timer, f"the version with this worker's contribution to fragment {min(self._awaited)}")
             self.dispatch_events()
@@ -209,7 +198,7 @@ class SyncExecutor:
 
     def _wait(self, timer: StallTimer, what: str) -> None:
         """Wait for an event or a stop request. Raises UnreachableError once the timer expires."""
-        while not self._mailbox.wait(min(SLICE_SECONDS, timer.left())):
+        while not self.comm_thread.mailbox.wait(min(SLICE_SECONDS, timer.left())):
             if timer.left() > 0:
                 if self._should_stop():
                     return
@@ -240,50 +229,50 @@ class SyncExecutor:
                     self._reset(instruction)
                     is_non_finite |= instruction.is_not_finite
                 case AskVersion(fragment=fragment):
-                    self._comm_thread.submit(FetchVersion(fragment))
+                    self.comm_thread.submit(FetchVersion(fragment))
                 case ForgetPayload(id=closed):
-                    self._mailbox.open_fragments.discard(closed.fragment)
-                    self._comm_thread.submit(DropPayload(closed), is_urgent=False)
+                    self.comm_thread.mailbox.open_fragments.discard(closed.fragment)
+                    self.comm_thread.submit(DropPayload(closed), is_urgent=False)
                 case Await(fragment=fragment):
                     self._awaited.add(fragment)
                 case Log(level=level, event=event, fields=fields):
                     getattr(self._log, level)(event, **fields)
                 case Stop(is_fenced=is_fenced, text=text):
                     failure = (FencedError if is_fenced else RefusedError)(text)
-                    self._mailbox.fail(failure)  # later calls raise the same error
+                    self.comm_thread.mailbox.fail(failure)  # later calls raise the same error
                     raise failure
         if is_non_finite:
             self._reset_non_finite()
 
     def _charge(self, measure: Measure, fragment: int, since: object) -> object:
         """Record the time since that moment as overhead. Return the moment now."""
-        return self.timeline.measure(since, partial(self._comm_thread.costs.add, measure, fragment=fragment))
+        return self.timeline.measure(since, partial(self.comm_thread.costs.add, measure, fragment=fragment))
 
     def check_model(self) -> None:
         """Raise ManifestError, now and in later steps, if the model has changed in an unsupported way."""
         try:
             self._check_model()
         except ManifestError as error:
-            self._mailbox.fail(error)
+            self.comm_thread.mailbox.fail(error)
             raise
 
     def _submit_delta(self, instruction: SubmitDelta) -> None:
-        taken = self.deltas.take(instruction, self._comm_thread.codec_of(instruction.fragment))
+        taken = self.deltas.take(instruction, self.comm_thread.codec_of(instruction.fragment))
         self._encoding.add(instruction.id)
-        self._mailbox.open_fragments.add(instruction.fragment)
-        self._comm_thread.submit(taken)
+        self.comm_thread.mailbox.open_fragments.add(instruction.fragment)
+        self.comm_thread.submit(taken)
 
     def _apply(self, instruction: ApplyVersion) -> None:
         """Move the live parameters toward the newest version that the communication thread has built."""
-        with self._optimizers.following(self._flat.parameters(instruction.fragment)):
+        with self._optimizers.following(self.flat.parameters(instruction.fragment)):
             unneeded = self.deltas.follow(instruction.fragment, is_own=instruction.subtract is not None)
-        if 4 * self._flat.num_values[instruction.fragment] >= MAPPED_BYTES_MIN:
-            self._comm_thread.submit(Discard(unneeded))
+        if 4 * self.flat.num_values[instruction.fragment] >= MAPPED_BYTES_MIN:
+            self.comm_thread.submit(Discard(unneeded))
 
     def _reset(self, instruction: Reset) -> None:
-        self._comm_thread.estimate = None  # it counts the work that is discarded here
-        parameters = self._flat.parameters(instruction.fragment)
-        is_non_finite = instruction.is_not_finite or not self._flat.is_finite(instruction.fragment)  # or restored so
+        self.comm_thread.estimate = None  # it counts the work that is discarded here
+        parameters = self.flat.parameters(instruction.fragment)
+        is_non_finite = instruction.is_not_finite or not self.flat.is_finite(instruction.fragment)  # or restored so
         with self._optimizers.following(parameters):
             self.deltas.reset(instruction.fragment)
         if is_non_finite or instruction.is_rollback:
@@ -291,7 +280,7 @@ class SyncExecutor:
 
     def drop_optimizer_state(self) -> None:
         """Clear the inner optimizers' state of all synchronised parameters."""
-        for fragment in self._flat.fragments:
+        for fragment in self.flat.fragments:
             self._forget(fragment.fragment_id)
 
     def load_anchors(self) -> None:
@@ -301,11 +290,11 @@ class SyncExecutor:
         """
         self.check_model()
         for fragment in self.deltas:
-            with self._optimizers.following(self._flat.parameters(fragment)):
+            with self._optimizers.following(self.flat.parameters(fragment)):
                 self.deltas.reset(fragment)
 
     def _forget(self, fragment: int) -> None:
-        self._optimizers.forget(self._flat.parameters(fragment))
+        self._optimizers.forget(self.flat.parameters(fragment))
 
     def _reset_non_finite(self) -> None:
         """Reset all non-finite fragments together; otherwise NaN returns through the gradients."""
@@ -314,21 +303,21 @@ class SyncExecutor:
         self._check_local_parameters()
         self._is_scanning = True
         for fragment in self.deltas:
-            if not self._flat.is_finite(fragment):
+            if not self.flat.is_finite(fragment):
                 self.dispatch(FragmentNonFinite(fragment, NON_FINITE_REASON))
         self.dispatch(Boundary())
         self._is_scanning = False
 
     def _check_local_parameters(self) -> None:
-        check_finite(self._local_parameters)
+        check_finite(self._tensors.local_parameters)
 
     def _check_buffers(self) -> None:
         """Check the buffers after a skipped step, whose forward pass may have left NaN in them.
 
         A model that reads them in training would otherwise fail at every step until the next contribution.
         """
-        last = self._flat.fragments[-1]
-        if last.is_buffers and not self._flat.is_finite(last.fragment_id):
+        last = self.flat.fragments[-1]
+        if last.is_buffers and not self.flat.is_finite(last.fragment_id):
             self.dispatch(FragmentNonFinite(last.fragment_id, NON_FINITE_REASON))
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
@@ -360,7 +349,7 @@ class SyncExecutor:
         lives: dict[str, torch.Tensor] = {}
         lags: dict[str, torch.Tensor] = {}
         for fragment in deltas:
-            for kept, found in zip((lives, lags), self._flat.rounded(fragment, self._memory), strict=True):
+            for kept, found in zip((lives, lags), self.flat.rounded(fragment, self._memory), strict=True):
                 kept.update(found)
         residuals = {fragment: delta.residual for fragment, delta in deltas.items() if delta.residual is not None}
         return Checkpoint(
@@ -377,7 +366,7 @@ class SyncExecutor:
             residuals=residuals,
             anchor_versions={fragment: delta.version for fragment, delta in deltas.items()},
             subtracted=tuple(named.fragment for named in opened if deltas[named.fragment].open != named),
-            payloads={named: self._comm_thread.payloads[named] for named in opened},
+            payloads={named: self.comm_thread.payloads[named] for named in opened},
             lives=lives,
             lags=lags,
             optimizer_name=self._optimizers.name,
@@ -391,12 +380,13 @@ class SyncExecutor:
         return False
 
     def _save_parameters(self, fragment: int) -> torch.Tensor:
-        return self._flat.gather(fragment, self._memory.empty([self._flat.num_values[fragment]], torch.float32))
+        return self.flat.gather(fragment, self._memory.empty([self.flat.num_values[fragment]], torch.float32))
 
     def _save_local_state(self) -> dict[str, Any]:
         """Return the checkpoint's fields for what is not synchronised."""
-        buffers = {name: saved for name, slot in self._buffers.items() if (saved := slot.saved()) is not None}
-        for name, parameter in (*self._local_parameters.items(), *self._averages.items()):
+        tensors = self._tensors
+        buffers = {name: saved for name, slot in tensors.buffers.items() if (saved := slot.saved()) is not None}
+        for name, parameter in (*tensors.local_parameters.items(), *tensors.averages.items()):
             buffers[name] = self._memory.copy(parameter).contiguous()
         return {"buffers": buffers, "optimizer_state": self._optimizers.save(self._memory)}
 
@@ -409,11 +399,10 @@ class SyncExecutor:
         """Restore `is_copy_by_key`, for an optimizer whose state the user has loaded."""
         self._optimizers.adopt(is_copy_by_key)
 
-    def restore(self, checkpoint: Checkpoint, unshard: Callable[[Checkpoint], Checkpoint] | None = None) -> None:
+    def restore(self, checkpoint: Checkpoint) -> None:
         """Restore the model, optimizer and deltas. Fragments that start over adopt the head later.
 
-        `unshard` joins the shards of several ranks. Raises ConfigError if the checkpoint was written with another inner
-        optimizer.
+        Any number of ranks may have written it. Raises ConfigError if they had another inner optimizer.
         """
         name = self._optimizers.name
         if checkpoint.optimizer_name != name:
@@ -423,7 +412,7 @@ class SyncExecutor:
                 f"{KEEP_LEDGER}"
             )
         with self._optimizers.restoring():
-            differences = self._restore_model(checkpoint if unshard is None else unshard(checkpoint))
+            differences = self._restore_model(checkpoint)
         for text in dict.fromkeys(differences):
             self._log.warning("optimizer.differs", learner=checkpoint.learner, text=text)
         for state in self._machine.fragments:
@@ -441,14 +430,10 @@ class SyncExecutor:
 
     def _restore_model(self, checkpoint: Checkpoint) -> list[str]:
         """Restore the model and the optimizers, and describe the settings in which the script differs."""
-        check_saved(self._local_parameters, checkpoint.buffers)
-        differences = self._optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
-        restore_parameters(self._local_parameters, checkpoint.buffers)
-        restore_averages(self._averages, checkpoint.buffers)
-        merged = {name for fragment in self._flat.fragments for name in fragment.tensor_names}
-        for buffer, values in checkpoint.buffers.items():
-            if buffer in self._buffers:
-                self._buffers[buffer].put(values, is_merged=buffer in merged)
+        if checkpoint.shards:
+            checkpoint = for_this_rank(checkpoint, self._tensors, self._optimizers.members)
+        merged = {name for fragment in self.flat.fragments for name in fragment.tensor_names}
+        differences = restore_local_state(checkpoint, self._tensors, self._optimizers, merged)
         for fragment, theta in checkpoint.thetas.items():  # all, since optimizer copies move relative to them
-            self._flat.restore(fragment, theta, checkpoint.lives, checkpoint.lags)
+            self.flat.restore(fragment, theta, checkpoint.lives, checkpoint.lags)
         return differences

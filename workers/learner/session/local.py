@@ -9,13 +9,14 @@ from functools import partial
 from typing import Final, SupportsInt, cast
 
 from isles.proto.client.connection import Connection
+from isles.proto.client.progress import StallTimer
 from isles.proto.errors import ScriptError, UsageError
 from isles.proto.messages import Finish, Message, Pace
 from isles.proto.observability.logs import Logger
+from isles.proto.rules.sizing import blob_bytes_bound
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.advice import advised
-from isles.workers.learner.comm.join_progress import drain_timer
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_end import RunEnd
 from isles.workers.learner.comm.run_record import SLICE_SECONDS
@@ -348,7 +349,7 @@ class LocalSession(LearnerSession):
     def end_validation(self) -> None:
         if self._parts is not None:
             self._parts.validation.end()
-            self._parts.swap.restore()
+            self._parts.executor.flat.swap.restore()
 
     def report_validation(self, reading: Reading) -> None:
         self.take_validation([reading])
@@ -442,7 +443,8 @@ class LocalSession(LearnerSession):
             executor.process_pending()
 
         executor.process_pending(DrainRequested())
-        timer = drain_timer(machine, comm_thread, limit, clock)
+        moved = comm_thread.traffic.meter(4 * blob_bytes_bound(comm_thread.num_values))  # two rounds, up and down
+        timer = StallTimer(limit, clock.now, lambda: (machine.tokens_unmerged, moved()))
         while not machine.is_drained and (left := min(timer.left(), deadline - clock.now())) > 0:
             comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
             save_and_process()
@@ -479,7 +481,7 @@ class LocalSession(LearnerSession):
             self.has_left = True
             parts.own_progress.thread.release()
             try:
-                parts.swap.discard()
+                parts.executor.flat.swap.discard()
                 parts.executor.close()
             finally:  # even after an interrupt, or heartbeats would keep the lease alive
                 was_lingering, self._is_lingering = self._is_lingering, False

@@ -12,7 +12,7 @@ from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.session.interface import LearnerSession
-from isles.workers.learner.session.model_access import GroupAccess, LocalAccess
+from isles.workers.learner.session.model_access import LocalAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.ranks import RankSession
 from isles.workers.learner.session.saved_state import SavedState
@@ -43,8 +43,7 @@ class OfflineSession(LearnerSession):
         assert new_run is not None
 
         def describe(_: list[Any]) -> str:
-            access = LocalAccess(options) if self._group is None else GroupAccess(options, self._group)
-            self._tensors = access.describe(options.model)
+            self._tensors = (self._group or LocalAccess(options)).describe()
             return new_run.record(new_run.manifest(self._tensors)).model_dump_json()
 
         return RunRecord.model_validate_json(self._on_leader(describe))

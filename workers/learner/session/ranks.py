@@ -14,7 +14,6 @@ from isles.proto.run.budget_cuts import BudgetCut
 from isles.proto.run.record import Budget, RateChange, Rollback, RunRecord
 from isles.workers.learner.checks.owner import REFUSALS
 from isles.workers.learner.comm.queues import RequestShards
-from isles.workers.learner.distributed.group import RankGroup
 from isles.workers.learner.distributed.topology import Topology
 from isles.workers.learner.session.interface import LearnerSession, not_started
 from isles.workers.learner.session.live_view import pack_view, unpack_view
@@ -37,17 +36,7 @@ class RankSession(LearnerSession):
         self.label = local.label
         self._options = options
         self._local = local
-        self.group = RankGroup(
-            topology,
-            options.model,
-            options.optimizers,
-            checks=options.checks,
-            learner=options.hello.id,
-            local_tensors=options.local_tensors,
-            averages=options.averages,
-            timeout_seconds=options.join_timeout_seconds,
-            should_stop=options.should_stop,
-        )
+        self.group = GroupAccess(options, topology)
         self._record: RunRecord | None = None
         self._has_lost_broker = False
         self._drain_result: bool | None = None
@@ -87,7 +76,7 @@ class RankSession(LearnerSession):
 
     def start(self) -> None:
         def lead(_: list[Any]) -> str:
-            self._local.join(GroupAccess(self._options, self.group))
+            self._local.join(self.group)
             self.group.flat.initial.clear()
             return self._local.record.model_dump_json()
 

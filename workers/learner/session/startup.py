@@ -30,8 +30,6 @@ from isles.workers.learner.checkpoint import (
 )
 from isles.workers.learner.checks.local_training import START_OVER, check_training_is_kept
 from isles.workers.learner.comm.fingerprints import ONE_WORKER_ONLY, check_corpus, check_script
-from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times, with_origin
-from isles.workers.learner.comm.join_progress import await_heads
 from isles.workers.learner.comm.learner_id import acquire_identity
 from isles.workers.learner.comm.next_run import NextRun
 from isles.workers.learner.comm.run_progress import RunProgress, warn_if_ignored
@@ -47,6 +45,7 @@ from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.session.checkpoint_schedule import DEFAULT_SECONDS, CheckpointSchedule
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.executor import SyncExecutor
+from isles.workers.learner.session.join import Joined, Joiner, await_heads, check_learner_times, with_origin
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.progress import OwnProgress
@@ -66,9 +65,8 @@ def lock_identity(options: Options, should_stop: Callable[[], bool]) -> Identity
     """Return the learner's ID and checkpoint folder. Raises what `acquire_identity` and `NextRun` raise."""
 
     def enter(folder: Path) -> None:
-        if options.connect is None and not (
-            options.hello.store or options.is_alone
-        ):  # the built-in trainer has chosen its run
+        # With a store, the built-in trainer has chosen its run.
+        if options.connect is None and not (options.hello.store or options.is_alone):
             status = partial(read_status, options.route, options.join_timeout_seconds, should_stop)
             log, settings = options.log or default_log(options.hello.id), worker_settings("follow_any_run")
             NextRun(settings, status, log, keeps_all=bool(options.local_tensors)).enter(folder)
@@ -146,12 +144,12 @@ class Startup:
         if folder is not None:
             check_folder(folder)
             access.use_folder(folder)
-        tensors = access.describe(options.model)
+        tensors = access.describe()
         is_shared = any(spec.is_synchronised for spec in tensors.specs)
         check_patterns(
             options.local_tensors, [*tensors.names, *entry_names(options.model)], has_shared_parameters=is_shared
         )
-        resumes = "" if folder is None else origin_of(folder)[0]
+        resumes = self._loaded.run if self._loaded else "" if folder is None else origin_of(folder)[0]
         check_optimizer(options.model, *options.optimizers)
         found = script_fingerprints(options.model, options.optimizers, options.local_tensors, options.tokenizer)
         found |= options.schedule
@@ -162,23 +160,8 @@ class Startup:
         if folder is not None:
             self._connection.cache = BlobCache(folder / "joining")
         try:
-            self._joined = Joiner(
-                self._connection,
-                tensors,
-                new_run=options.new_run,
-                address=options.route.address,
-                timeout_seconds=options.join_timeout_seconds,
-                should_stop=access.poll_stop,
-                clock=options.clock,
-                log=self.log,
-                resumes=self._loaded.run if self._loaded else resumes,
-                local_tensors=options.local_tensors,
-                tokenizer=options.tokenizer,
-                describe=access.describe,
-                flatten=access.flatten,
-                checkpoint_dir=folder,
-                progress_log=self.progress_log,
-            ).join()
+            joiner = Joiner(options, access, self._connection, tensors, self.log, self.progress_log, resumes, folder)
+            self._joined = joiner.join()
             declare(DataUse.PRIVATE if options.has_private_data(self._joined.record) else DataUse.SHARED)
             self._check_settings()
             self._report_script()
@@ -198,17 +181,7 @@ class Startup:
         parts.comm_thread.watch.best_scores = joined.welcome.best_scores
         parts.comm_thread.start()
         parts.executor.start()
-        await_heads(
-            parts.machine,
-            parts.comm_thread,
-            {head.fragment: head.version for head in joined.welcome.heads},
-            apply=parts.executor.process_pending,
-            should_stop=self._access.poll_stop,
-            address=options.route.address,
-            timeout_seconds=options.join_timeout_seconds,
-            clock=options.clock,
-            log=self.progress_log,
-        )
+        await_heads(options, parts, joined.welcome.heads, self._access.poll_stop, self.progress_log)
         if self._connection.cache is not None:
             self._connection.cache.delete()
         parts.own_progress.restart_step_timer()
@@ -293,10 +266,10 @@ class Startup:
             instructions += machine.handle(RolledBack(record.rollbacks[-1].versions), options.clock.now())
         if self._folder is not None:
             options.checks.use_folder(self._folder, joined.welcome.store)
-        flat, executor = self._access.bind(joined, machine, should_stop, self.log)
+        executor = self._access.bind(joined.tensors, joined.manifest, machine, should_stop, self.log)
         executor.deltas.use_features(record.features, joined.manifest)
         if checkpoint is not None:
-            self._access.restore(executor, checkpoint, joined.tensors)
+            executor.restore(checkpoint)
         elif self._loaded is not None:
             executor.adopt_copies(self._loaded.is_copy_by_key)
         if is_abandoned:
@@ -305,7 +278,7 @@ class Startup:
         executor.comm_thread = CommThread(
             self._connection,
             record.sync,
-            flat,
+            executor.flat,
             executor.deltas,
             learner=self._name,
             address=options.route.address,
@@ -332,7 +305,6 @@ class Startup:
             own_progress=own_progress,
             checkpoints=self._schedule_checkpoints(machine, executor, own_progress),
             validation=SiteValidation(options, executor, record, self._name, self.log),
-            swap=flat.swap,
         )
 
     def _older_versions(self, checkpoint: Checkpoint) -> dict[int, CachedVersion]:

@@ -86,11 +86,5 @@ def restore_parameters(parameters: Mapping[str, Tensor], saved: Mapping[str, Ten
         overwrite(parameter, saved[name])
 
 
-def restore_averages(averages: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> None:
-    """Restore the script's weight average, unless the checkpoint has none or another."""
-    if all(name in saved and saved[name].shape == one.shape for name, one in averages.items()):
-        restore_parameters(averages, saved)
-
-
 def _form(tensor: Tensor) -> str:
     return f"{tensor.dtype} of shape {tuple(tensor.shape)}"

@@ -21,10 +21,10 @@ from isles.proto.messages import Message, Stored
 from isles.proto.observability.logs import make_logger
 from isles.proto.run.manifest import Manifest
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.learner.comm.join import check_new_run, offer_first_version
 from isles.workers.learner.comm.join_progress import JoinProgress
 from isles.workers.learner.comm.labels import stated_labels
 from isles.workers.learner.comm.new_run import NewRun
+from isles.workers.learner.session.join import check_new_run, offer_first_version
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import ModelTensors, describe
 from isles.workers.learner.tensors.names import renamer

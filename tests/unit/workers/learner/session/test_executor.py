@@ -65,7 +65,7 @@ class Incarnation:
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         clock, log = ManualClock(), SilentLogger()
         self.executor = SyncExecutor(
-            self.machine, self.flat, optimizer, {}, should_stop=lambda: False, clock=clock, log=log
+            self.machine, self.flat, optimizer, tensors, should_stop=lambda: False, clock=clock, log=log
         )
         comm_thread: Any = OnePayload({} if kept is None else dict(kept.payloads))
         self.executor.comm_thread = comm_thread

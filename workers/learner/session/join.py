@@ -4,7 +4,7 @@ The first INIT wins atomically. Later learners adopt the run record and the stor
 never replace an existing run's parameters.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -29,6 +29,7 @@ from isles.proto.messages import (
     COUNT_MAX,
     AskStatus,
     BlobRef,
+    Head,
     Hello,
     Init,
     Initialised,
@@ -43,14 +44,13 @@ from isles.proto.observability.logs import Logger
 from isles.proto.rules.automatic import (
     automatic_keys,
 )
-from isles.proto.rules.sizing import ModelSize
+from isles.proto.rules.sizing import ModelSize, blob_bytes_bound
 from isles.proto.run.features import PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
 from isles.proto.run.local_tensors import recorded_patterns
 from isles.proto.run.manifest import FLOAT_DTYPES, Manifest, TensorSpec
 from isles.proto.run.record import RunRecord, SyncSettings
 from isles.proto.run.script_differences import script_alert
 from isles.proto.runtime.advice import advised
-from isles.proto.runtime.clock import Clock
 from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.quantities import counted
 from isles.workers.learner.checkpoint import origin_of
@@ -62,8 +62,11 @@ from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.learner.comm.thread import LOST_SECONDS
+from isles.workers.learner.session.components import Components
+from isles.workers.learner.session.model_access import ModelAccess
+from isles.workers.learner.session.options import Options
 from isles.workers.learner.tensors.flat import FlatModel
-from isles.workers.learner.tensors.inspection import ModelTensors, describe
+from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.tensors.sketches import matched_specs
 
 RUN_POLL_SECONDS: Final = 2.0
@@ -71,8 +74,8 @@ RUN_POLL_SECONDS: Final = 2.0
 
 FIRST_VERSION_TRIES_MAX: Final = 3
 """INIT attempts before the broker's error is raised."""
-
-Flatten = Callable[[ModelTensors, Manifest], FlatModel]
+JOIN_COPIES_MAX: Final = 32
+"""Downloads count as progress up to this many times the model's size, so that endless retries still time out."""
 
 
 @dataclass(frozen=True)
@@ -97,43 +100,22 @@ class Joiner:
 
     def __init__(
         self,
+        options: Options,
+        access: ModelAccess,
         connection: Connection,
         tensors: ModelTensors,
-        *,
-        new_run: NewRun | None,
-        address: str,
-        timeout_seconds: float,
-        should_stop: Callable[[], bool],
-        clock: Clock,
         log: Logger,
-        resumes: str = "",
-        local_tensors: tuple[str, ...] = (),
-        tokenizer: object = None,
-        describe: Callable[..., ModelTensors] = describe,
-        flatten: Flatten = FlatModel,
-        checkpoint_dir: Path | None = None,
-        progress_log: Logger | None = None,
+        progress_log: Logger,
+        resumes: str,
+        folder: Path | None,
     ) -> None:
-        """Set up the handshake. If `resumes` names the run of a checkpoint, no new run is ever started.
-
-        A learner of several ranks passes its own `describe` and `flatten`.
-        """
-        self._connection = connection
-        self._tensors = tensors
-        self._new_run = new_run
-        self._address = address
-        self._timeout_seconds = timeout_seconds
-        self._should_stop = should_stop
-        self._clock = clock
-        self._log = log
-        self._resumes = resumes
-        self._local_tensors = local_tensors
-        self._labels = stated_labels(tensors.model, local_tensors)
-        self._fingerprints = model_fingerprints(tensors, local_tensors, tokenizer)
-        self._describe = describe
-        self._flatten = flatten
-        self._checkpoint_dir = checkpoint_dir
-        self._progress_log = progress_log or log
+        """If `resumes` names the run of a checkpoint, no new run is ever started. `folder` is for checkpoints."""
+        self._options, self._access, self._connection, self._tensors = options, access, connection, tensors
+        self._log, self._progress_log = log, progress_log
+        self._address, self._timeout_seconds = options.route.address, options.join_timeout_seconds
+        self._resumes, self._folder = resumes, folder
+        self._labels = stated_labels(tensors.model, options.local_tensors)
+        self._fingerprints = model_fingerprints(tensors, options.local_tensors, options.tokenizer)
         self._progress: JoinProgress | None = None
         self._is_machine_checked = False
         self._session = ""
@@ -168,16 +150,18 @@ class Joiner:
                 f"run is lost, {EXPORT_FIRST}. Then restart all workers with empty checkpoint folders. {KEEP_LEDGER}"
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
-            if welcome.run_record is None and self._new_run is not None:
-                of_script = {} if self._new_run.task else self._connection.client.hello.fingerprints
-                new_run = replace(self._new_run, labels=self._labels, fingerprints=self._fingerprints | of_script)
+            if welcome.run_record is None and self._options.new_run is not None:
+                of_script = {} if self._options.new_run.task else self._connection.client.hello.fingerprints
+                new_run = replace(
+                    self._options.new_run, labels=self._labels, fingerprints=self._fingerprints | of_script
+                )
                 fault = self._start_run(new_run)
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
                     self._log.warning("message.refused", code="init", text=fault)
-        timer = StallTimer(self._timeout_seconds, self._clock.now, lambda: welcome.bytes_starting)
+        timer = StallTimer(self._timeout_seconds, self._options.clock.now, lambda: welcome.bytes_starting)
         while welcome.run_record is None:
-            if self._new_run is not None:
+            if self._options.new_run is not None:
                 raise RefusedError(f"The broker at {self._address} rejected this worker's INIT: {fault}")
             self._wait_for_start(timer.left())
             welcome = self._say_hello()
@@ -205,27 +189,29 @@ class Joiner:
         if new_run.refusal:
             raise ScriptError(new_run.refusal)
         new_run, count = new_run.with_sketches(self._tensors, manifest), len(manifest.fragments)
-        self._progress = JoinProgress("uploading the parameters", count, traffic, self._clock, self._progress_log)
+        clock = self._options.clock
+        self._progress = JoinProgress("uploading the parameters", count, traffic, clock, self._progress_log)
         try:
-            return offer_first_version(self._flatten(self._tensors, manifest), new_run.record(manifest), self._ask)
+            flat = self._access.flatten(self._tensors, manifest)
+            return offer_first_version(flat, new_run.record(manifest), self._ask)
         finally:
             self._progress = None
 
     def _check_machine(self, manifest: Manifest, sync: SyncSettings) -> None:
         if not self._is_machine_checked:
             self._is_machine_checked = True
-            check_machine(ModelSize.of(manifest), sync, self._checkpoint_dir, self._log)
+            check_machine(ModelSize.of(manifest), sync, self._folder, self._log)
 
     def _check(self, welcome: Welcome, record: RunRecord) -> Joined:
-        if (patterns := recorded_patterns(record.task_settings)) != self._local_tensors:
+        if (patterns := recorded_patterns(record.task_settings)) != (own := self._options.local_tensors):
             raise ManifestMismatchError(
                 f"Run {record.run} has local_tensors = {list(patterns)}, but this worker has "
-                f"{list(self._local_tensors)}. Give every worker the same patterns; they are fixed when a run starts."
+                f"{list(own)}. Give every worker the same patterns; they are fixed when a run starts."
             )
         check_labels(record, self._labels, self._log, resumes=bool(self._resumes))
         tensors, manifest = self._tensors, Manifest.from_text(record.manifest)
         if manifest.mismatch(tensors.specs, tensors.aliases):  # the run may have wrapper prefixes, or other roles
-            tensors = self._describe(tensors.model, manifest.names, manifest.roles)
+            tensors = self._access.describe(manifest.names, manifest.roles)
         specs = matched_specs(tensors.specs, tensors.read_frozen, manifest, record.frozen_sketches)
         if difference := manifest.mismatch(specs, tensors.aliases):
             advice = _mismatch_advice(record, manifest, specs)
@@ -302,17 +288,47 @@ class Joiner:
         return event
 
     def _poll_until(self, is_wanted: Callable[[ClientEvent], bool], seconds: float) -> ClientEvent | None:
-        timer = StallTimer(seconds, self._clock.now, self._connection.client.traffic.moved)
+        timer = StallTimer(seconds, self._options.clock.now, self._connection.client.traffic.moved)
         while (left := timer.left()) > 0:
             if self._progress is not None:
                 self._progress.log_if_due()
-            if self._should_stop():
+            if self._access.poll_stop():
                 raise UnreachableError(f"stopped before the broker at {self._address} admitted this worker")
             for event in self._connection.poll(min(left, SLICE_SECONDS)):
                 raise_if_refused(event, self._address)
                 if is_wanted(event):
                     return event
         return None
+
+
+def await_heads(
+    options: Options, parts: Components, heads: Sequence[Head], should_stop: Callable[[], bool], log: Logger
+) -> None:
+    """Apply versions until the learner holds `heads`. Raises UnreachableError on a stall or a stop request."""
+    machine, comm_thread, traffic = parts.machine, parts.comm_thread, parts.comm_thread.traffic
+    address, timeout_seconds = options.route.address, options.join_timeout_seconds
+    progress = JoinProgress("downloading the parameters", len(heads), traffic, options.clock, log)
+    moved = traffic.meter(JOIN_COPIES_MAX * blob_bytes_bound(comm_thread.num_values))
+    timer = StallTimer(timeout_seconds, options.clock.now, lambda: (progress.num_done, moved()))
+
+    def missing() -> list[Head]:
+        versions = machine.versions
+        return [head for head in heads if versions.get(head.fragment, -1) < head.version]
+
+    # A resumed deterministic run applies newer versions at fixed steps.
+    while not machine.is_ready or (missing() and not machine.sync.is_deterministic):
+        if should_stop():
+            comm_thread.stop(leave_seconds=LEAVE_SECONDS)
+            raise UnreachableError(f"stopped before the parameters had arrived from the broker at {address}")
+        if (left := timer.left()) <= 0:
+            raise UnreachableError(
+                f"Joined the broker at {address}, but the download of the parameters made no progress for "
+                f"{timeout_seconds:g} s ({len(missing())} of {len(heads)} fragments are missing). {traffic.advice}"
+            )
+        comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
+        parts.executor.process_pending()
+        progress.num_done = len(heads) - len(missing())
+        progress.log_if_due()
 
 
 def _mismatch_advice(record: RunRecord, manifest: Manifest, specs: list[TensorSpec]) -> str:
