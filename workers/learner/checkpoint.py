@@ -189,7 +189,7 @@ def write_checkpoint(folder: Path, checkpoint: Checkpoint) -> Path:
         for name in checkpoint.shard_files:
             (folder / name).unlink(missing_ok=True)
         raise
-    _replace(path, index)
+    atomic_write(path, _with_digest(json.dumps(index.model_dump(mode="json")).encode()))
     for pattern in LEFTOVERS:
         for old in folder.glob(pattern):
             if old.name != index.tensors_file and old.name not in index.shard_digests:
@@ -548,10 +548,6 @@ def _unflatten(tree: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
 
 
 # ---------------------------------------------------------------------------------------------------------------- files
-
-
-def _replace(path: Path, index: CheckpointIndex) -> None:
-    atomic_write(path, _with_digest(json.dumps(index.model_dump(mode="json")).encode()))
 
 
 def _with_digest(text: bytes) -> bytes:

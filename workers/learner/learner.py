@@ -852,10 +852,12 @@ class Learner:
             raise UsageError(f"learner.{kind} does not support privacy=. Call learner.step in your own loop.")
         if self.engine.options.is_alone:
             self._loop = AloneLoop(self._script, kind, numbers, self._shared)
-        elif kind == "epochs" and self._shared is None:
+        elif kind == "steps":
+            self._loop = StepLoop(self._script, numbers, self._shared)
+        elif self._shared is None:
             self._loop = WholeEpochLoop(self._script, numbers)
         else:
-            self._loop = (StepLoop if kind == "steps" else EpochLoop)(self._script, numbers, self._shared)
+            self._loop = EpochLoop(self._script, numbers, self._shared)
         return self._loop
 
     def _running_loop(self, member: str) -> StepLoop | EpochLoop | WholeEpochLoop | AloneLoop:

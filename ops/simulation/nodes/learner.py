@@ -183,9 +183,9 @@ class LearnerActor:
             timing=Timing(
                 can_wait=True,
                 step_seconds=step_seconds,
-                round_seconds=session.round_seconds,
+                round_seconds=session.rounds.round_seconds,
                 waited_seconds=self._num_waits * self.turn_seconds,
-                overlapped_seconds=self.round_time_factor * session.overlapped_seconds,
+                overlapped_seconds=self.round_time_factor * session.rounds.overlapped_seconds,
             ),
         )
         self._beat_at = now

@@ -162,7 +162,7 @@ class Cluster:
         """Fetch the newest global parameters, as an evaluator does."""
         connection = self.connect("operator", "reader")
         fetcher = ParameterFetcher(connection, record, address="memory", timeout_seconds=WAIT_SECONDS)
-        found = fetcher.newest()
+        found = fetcher.update()
         connection.close()
         return found
 

@@ -129,7 +129,7 @@ def test_a_run_starts_drains_checkpoints_and_is_joined_and_exported(link, cluste
             clock=link,
         )
         connection.wait_for_welcome(30, address="memory")
-        torch.testing.assert_close(fetcher.newest().tensors(), dict(late.model.state_dict()), rtol=0, atol=0)
+        torch.testing.assert_close(fetcher.update().tensors(), dict(late.model.state_dict()), rtol=0, atol=0)
     assert any(text.startswith("uploading the parameters: 5 of 11 fragments") for text in log.texts["join.progressed"])
     assert any(text.startswith("downloading the parameters: ") for text in log.texts["join.progressed"])
 

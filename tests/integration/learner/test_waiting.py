@@ -56,7 +56,7 @@ def test_learners_that_wait_first_get_whitened_versions_and_survive_a_restart(cl
     together = threading.Barrier(2)
 
     def train(toy):
-        train_together(toy, together, lambda: toy.learner.engine.parts.machine.waits_to_whiten)
+        train_together(toy, together, lambda: toy.learner.engine.parts.machine.rounds.waits_to_whiten)
         assert not toy.learner.budget_reached
         if toy.name == "a" and role != "none":
             getattr(cluster, f"kill_{role}")()

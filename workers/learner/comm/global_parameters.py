@@ -7,7 +7,7 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
-from isles.proto.client.connection import Connection, raise_if_refused
+from isles.proto.client.connection import Connection
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Fetched, FetchFailed, as_error
 from isles.proto.codec import bound_bytes
@@ -28,6 +28,7 @@ from isles.proto.run.ids import FragmentId, Version
 from isles.proto.run.manifest import MARKED_ROLES, Manifest, TensorSlice
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
+from isles.workers.learner.comm.run_record import poll_events
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.observers import size_observers
 from isles.workers.learner.tensors.slots import is_resized_table, rows_of, tensor_of
@@ -267,24 +268,23 @@ class ParameterFetcher:
         self._clock = clock or SystemClock()
         self._should_stop = should_stop
 
-    def newest(self, held: GlobalParameters | None = None) -> GlobalParameters:
-        """Fetch the newest version of every fragment, as updates to `held` where that is shorter.
+    def update(self, partial: GlobalParameters | None = None) -> GlobalParameters:
+        """Fetch the newest version of every fragment, or bring `partial` up to date in place, by updates if shorter.
+
+        Fragments that are finished stay so after an error.
 
         Raises:
             UnreachableError: On timeout.
             PayloadError: If the data does not match the broker's metadata.
             RefusedError: If the broker refuses this process.
         """
-        return self.update(GlobalParameters(self._record, None if held is None else held.fragments))
-
-    def update(self, parameters: GlobalParameters) -> GlobalParameters:
-        """Do what `newest` does in place. This needs no second copy, and keeps finished fragments after an error."""
+        parameters = partial or GlobalParameters(self._record)
         for fragment in range(len(self._manifest.fragments)):
             parameters.put(fragment, self.fragment(fragment, parameters.held(fragment)))
         return parameters
 
     def first(self, partial: GlobalParameters | None = None) -> GlobalParameters:
-        """Fetch version 0, which is never pruned, or complete `partial` in place. Raises as `newest` does."""
+        """Fetch version 0, which is never pruned, or complete `partial` in place. Raises as `update` does."""
         parameters = partial or GlobalParameters(self._record)
         for fragment in range(len(self._manifest.fragments)):
             if parameters.held(fragment) is not None:
@@ -299,7 +299,7 @@ class ParameterFetcher:
     # -------------------------------------------------------------------------------------------------- one fragment
 
     def fragment(self, fragment: FragmentId, held: FragmentValues | None = None) -> FragmentValues:
-        """Fetch the newest version of one fragment. Raises as `newest` does."""
+        """Fetch the newest version of one fragment. Raises as `update` does."""
         fault: PayloadError | None = None
         begin = held
         for _ in range(FETCHES_MAX):
@@ -349,13 +349,11 @@ class ParameterFetcher:
         self._connection.fetch(blob, bytes_max=payload_bytes_max(num_values))
         traffic = self._connection.client.traffic
         timer = StallTimer(self._timeout_seconds, self._clock.now, traffic.moved)
-        while (left := timer.left()) > 0 and not self._should_stop():
-            for event in self._connection.poll(left):
-                raise_if_refused(event, self._address)
-                if isinstance(event, FetchFailed) and event.blob.digest == blob.digest:
-                    raise PayloadError(event.text)
-                if isinstance(event, Fetched) and event.blob.digest == blob.digest:
-                    return decode(event.data, num_values=num_values)
+        for event in poll_events(self._connection, timer, self._should_stop, self._address):
+            if isinstance(event, FetchFailed) and event.blob.digest == blob.digest:
+                raise PayloadError(event.text)
+            if isinstance(event, Fetched) and event.blob.digest == blob.digest:
+                return decode(event.data, num_values=num_values)
         raise UnreachableError(
             f"The parameters of fragment {fragment} did not arrive from {self._address}: no progress for "
             f"{self._timeout_seconds:g} s. {traffic.advice}"

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
+from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Welcomed, as_error
 from isles.proto.client.route import Route
 from isles.proto.errors import RefusedError, unanswered
@@ -60,17 +61,15 @@ def read_status(
 ) -> Status:
     """Return the broker's status, with its run record. Raises UnreachableError or RefusedError."""
     address, connection = route.address, connect(route, "operator", "reader", clock=clock)
-
-    def read(event: ClientEvent) -> Status | None:
-        if not isinstance(event, Answered):
-            return None
-        if isinstance(event.reply, Status):
-            return event.reply
-        raise RefusedError(f"The broker at {address} could not report its run: {as_error(event.reply).text}")
-
+    timer = StallTimer(timeout_seconds, (clock or SystemClock()).now, lambda: None)
     try:
         connection.ask(AskStatus(reports_after=COUNT_MAX, wants_record=True))
-        return _wait_for(read, connection, timeout_seconds, address=address, should_stop=should_stop, clock=clock)
+        for event in poll_events(connection, timer, should_stop, address):
+            if isinstance(event, Answered):
+                if isinstance(event.reply, Status):
+                    return event.reply
+                raise RefusedError(f"The broker at {address} could not report its run: {as_error(event.reply).text}")
+        raise unanswered(address, timeout_seconds)
     finally:
         connection.close()
 
@@ -110,28 +109,18 @@ def say_hello(
     Raises UnreachableError on timeout or a stop request, and RefusedError or FencedError if the broker refuses.
     """
     connection.start()
+    timer = StallTimer(timeout_seconds, SystemClock().now, lambda: None)
+    for event in poll_events(connection, timer, should_stop, address):
+        if isinstance(event, Welcomed):
+            return event.welcome
+    raise unanswered(address, timeout_seconds)
 
-    def read(event: ClientEvent) -> Welcome | None:
-        return event.welcome if isinstance(event, Welcomed) else None
 
-    return _wait_for(read, connection, timeout_seconds, address=address, should_stop=should_stop)
-
-
-def _wait_for[Answer: (Status, Welcome)](
-    read: Callable[[ClientEvent], Answer | None],
-    connection: Connection,
-    timeout_seconds: float,
-    *,
-    address: str,
-    should_stop: Callable[[], bool],
-    clock: Clock | None = None,
-) -> Answer:
-    """Return the first answer that `read` extracts from a connection event. Raises as `say_hello` does."""
-    clock = clock or SystemClock()
-    deadline = clock.now() + timeout_seconds
-    while (left := deadline - clock.now()) > 0 and not should_stop():
+def poll_events(
+    connection: Connection, timer: StallTimer, should_stop: Callable[[], bool], address: str
+) -> Iterator[ClientEvent]:
+    """Yield a connection's events until the timer expires or a stop is requested. Raises if the broker refuses."""
+    while (left := timer.left()) > 0 and not should_stop():
         for event in connection.poll(min(left, SLICE_SECONDS)):
             raise_if_refused(event, address)
-            if (answer := read(event)) is not None:
-                return answer
-    raise unanswered(address, timeout_seconds)
+            yield event

@@ -21,10 +21,10 @@ def use_expandable_segments(environment: MutableMapping[str, str] = os.environ) 
         environment[VARIABLES[0]] = EXPANDABLE
 
 
-def drop_expandable_segments(environment: MutableMapping[str, str] = os.environ) -> bool:
+def drop_expandable_segments() -> bool:
     """Turn expandable segments off, for a device that refuses them. Return whether they were on."""
-    names = [name for name in VARIABLES if EXPANDABLE in environment.get(name, "")]
+    names = [name for name in VARIABLES if EXPANDABLE in os.environ.get(name, "")]
     for name in names:
-        environment[name] = environment[name].replace(EXPANDABLE, "expandable_segments:False")
-        private_names.set_allocator_settings(environment[name])
+        os.environ[name] = os.environ[name].replace(EXPANDABLE, "expandable_segments:False")
+        private_names.set_allocator_settings(os.environ[name])
     return bool(names)

@@ -9,12 +9,11 @@ import torch
 
 
 @contextmanager
-def generators_restored(device: torch.device | None = None) -> Iterator[None]:
-    """Keep a block from changing the global random numbers of a seeded script, on the host and on `device`."""
+def generators_restored() -> Iterator[None]:
+    """Keep a block from changing the global random numbers of a seeded script on the host."""
     python_state, numpy_state = random.getstate(), np.random.get_state()
-    devices = [] if device is None or device.type == "cpu" else [device]
     try:
-        with torch.random.fork_rng(devices, device_type=devices[0].type if devices else "cuda"):
+        with torch.random.fork_rng(devices=[]):
             yield
     finally:
         random.setstate(python_state)

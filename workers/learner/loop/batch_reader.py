@@ -83,10 +83,8 @@ class BatchReader:
             if self._script.is_prepared and hasattr(sampler, "initial_seed"):  # from torch's, which may be random
                 sampler.initial_seed = self._seed
         is_whole = size * self._script.batch_size <= LISTED_ROWS_MAX
-        self._listed, self._part_size = (
-            {},
-            2 * size + PART_BATCHES if is_whole else PART_BATCHES,
-        )  # `len` may be a guess
+        self._listed = {}
+        self._part_size = 2 * size + PART_BATCHES if is_whole else PART_BATCHES  # `len` may be a guess
         return -(-len(self._part(sweep, 0)) // self._num_dealt) if is_whole else self.num_batches
 
     def load(self, ordinal: int, plan: Plan) -> Any:

@@ -26,10 +26,8 @@ SLOTS: Final = "script_loop_batches"
 class EpochLoop(RunLoop):
     """Yields the run's epochs in which this worker has batches, and the last one. The constructor joins the run."""
 
-    def __init__(self, script: ScriptDriver, numbers: range, loader: ScriptLoader | None) -> None:
+    def __init__(self, script: ScriptDriver, numbers: range, loader: ScriptLoader) -> None:
         engine = script.engine
-        if loader is None:
-            raise UsageError("learner.epochs needs the training loader. Call `loader = learner.share(loader)` first.")
         if not loader.is_sized:
             what = "A stream" if loader.is_stream else "The loader's sampler"
             raise UsageError(f"{what} has no known length, so learner.epochs cannot count it. Use learner.steps.")
@@ -207,9 +205,7 @@ class EpochLoop(RunLoop):
         for loader in self._loader.group:
             loader.num_last_batches += self._batch.position == self._num_batches - 1
         if self._is_enumerated:
-            passes.is_cut |= self._batch.position != (before.position + 1) % self._num_batches and bool(
-                self._batch.position
-            )
+            passes.is_cut |= self._batch.position not in (0, (before.position + 1) % self._num_batches)
         elif passes.accumulation > 1 and not (passes.knows_accumulation and self._count % passes.accumulation == 0):
             is_last = not self._has_batch()  # so that `i + 1 == len(loader)` steps on the gradients that are left
             passes.is_cut |= is_last

@@ -1,31 +1,20 @@
 """Take whole epochs from the broker's step counter, one at a time. Collective."""
 
 import math
-from collections.abc import Callable
 
 from isles.proto.messages import COUNT_MAX, AskSteps, Lane, StepsGranted, StepsUsed
 from isles.workers.learner.data.answers import await_answer
-from isles.workers.learner.engine import Engine
 from isles.workers.learner.loop.length import EPOCH_WORK
+from isles.workers.learner.loop.step_numbers import CounterClient
 
 
-class EpochNumbers:
-    """Unlike `StepNumbers`, it holds no number in reserve, which an idle worker could train. It has their arguments."""
+class EpochNumbers(CounterClient):
+    """Unlike `StepNumbers`, it holds no number in reserve, which an idle worker could train."""
 
-    def __init__(
-        self,
-        engine: Engine,
-        rate_share: Callable[[], float | None],
-        on_peer_rate: Callable[[float | None, float], None],
-    ) -> None:
-        self.epoch_steps = 0
-        """The optimizer steps of the run's longest epoch so far, or 0."""
-        self.is_exhausted = False
-        """Whether the broker's last answer was that all numbers are given out."""
-        self._engine, self._rate_share, self._on_peer_rate = engine, rate_share, on_peer_rate
-        self._used = StepsUsed(num_rollbacks=len(engine.record.rollbacks))
-        self._asked: AskSteps | None = None
-        self._serial, self._goes_back = 0, False
+    epoch_steps = 0
+    """The optimizer steps of the run's longest epoch so far, or 0."""
+    is_exhausted = False
+    """Whether the broker's last answer was that all numbers are given out."""
 
     @property
     def end(self) -> int:
@@ -48,7 +37,7 @@ class EpochNumbers:
                 self._on_peer_rate(asked.rate_share, granted.peer_rate_share)
         if number >= self.end or self.is_exhausted:
             return None
-        self._report(used.changed(last=number, first=number, end=number + 1))  # a worker that leaves returns it
+        self._report_used(used.changed(last=number, first=number, end=number + 1))  # a worker that leaves returns it
         return number
 
     def ask(self) -> None:
@@ -56,7 +45,7 @@ class EpochNumbers:
         if self._asked is not None:
             return
         self._serial += 1
-        self._report(self._used.changed(first=self._used.end))
+        self._report_used(self._used.changed(first=self._used.end))
         self._asked = AskSteps(
             serial=self._serial,
             count=1,
@@ -82,19 +71,6 @@ class EpochNumbers:
         self.is_exhausted = granted.first >= granted.end
         return granted
 
-    def go_back(self) -> None:
-        """Have the numbers of lost work given out again."""
-        self._goes_back = True
-
     @property
     def _done(self) -> int:
         return int(self._engine.view.work_done // EPOCH_WORK)
-
-    def _answer(self) -> StepsGranted | None:
-        serial, fields = self._engine.view.step_block or (0, {})
-        return StepsGranted(**fields) if serial == self._serial else None
-
-    def _report(self, used: StepsUsed) -> None:
-        self._used = used
-        if self._engine.is_leader:
-            self._engine.parts.comm_thread.steps_used = used

@@ -25,28 +25,52 @@ REST_SHARE_MAX: Final = 1 / 4
 EPOCH_SHARE_MAX: Final = 1 / 2
 """Nor more than this share of an epoch, unless they are short, so that each worker has batches in each epoch."""
 
+type RateShare = Callable[[], float | None]
+type OnPeerRate = Callable[[float | None, float], None]
 
-class StepNumbers:
-    """One worker's blocks. A number is an amount of the run's work, times `scale`.
+
+class CounterClient:
+    """One worker's requests to the broker's counter, of which one at a time is open.
 
     Args:
         engine: A started worker.
-        stride: The numbers that one pass takes.
-        scale: Numbers for each unit of the budget. It is near 1, and makes up for the rounding of `stride`.
         rate_share: Returns the field of `AskSteps`.
         on_peer_rate: Called with this worker's `rate_share` at a request, and the other worker's in the answer.
     """
 
+    def __init__(self, engine: Engine, rate_share: RateShare, on_peer_rate: OnPeerRate) -> None:
+        self._engine, self._rate_share, self._on_peer_rate = engine, rate_share, on_peer_rate
+        self._used = StepsUsed(num_rollbacks=len(engine.record.rollbacks))
+        self._asked: AskSteps | None = None
+        self._serial, self._goes_back = 0, False
+
+    def go_back(self) -> None:
+        """Have the numbers of lost work given out again."""
+        self._goes_back = True
+
+    def _answer(self) -> StepsGranted | None:
+        serial, fields = self._engine.view.step_block or (0, {})
+        return StepsGranted(**fields) if serial == self._serial else None
+
+    def _report_used(self, used: StepsUsed) -> None:
+        self._used = used
+        if self._engine.is_leader:
+            self._engine.parts.comm_thread.steps_used = used
+
+
+class StepNumbers(CounterClient):
+    """One worker's blocks. A number is an amount of the run's work, times `scale`.
+
+    Args:
+        stride: The numbers that one pass takes.
+        scale: Numbers for each unit of the budget. It is near 1, and makes up for the rounding of `stride`.
+    """
+
     def __init__(
-        self,
-        engine: Engine,
-        stride: int,
-        scale: float,
-        rate_share: Callable[[], float | None],
-        on_peer_rate: Callable[[float | None, float], None],
+        self, engine: Engine, stride: int, scale: float, rate_share: RateShare, on_peer_rate: OnPeerRate
     ) -> None:
-        self._engine, self._stride, self._scale = engine, stride, scale
-        self._rate_share, self._on_peer_rate = rate_share, on_peer_rate
+        super().__init__(engine, rate_share, on_peer_rate)
+        self._stride, self._scale = stride, scale
         self.period = 0
         """The numbers in an epoch, if they name its batches. The run's last number then trains too."""
         self.num_taken = self.origin = 0
@@ -55,11 +79,9 @@ class StepNumbers:
         self._ahead: deque[int] = deque()
         """The numbers that `peek` has drawn from the blocks."""
         self._size, self._size_min = 0, BLOCK_MIN
-        self._asked: AskSteps | None = None
-        self._serial = self._last = 0
-        self._used = StepsUsed(num_rollbacks=len(engine.record.rollbacks))
+        self._last = 0
         self._lane: Lane | None = None
-        self._is_answer_stale = self._goes_back = False
+        self._is_answer_stale = False
         self._at_start = engine.view.work_done, engine.view.tokens
 
     @property
@@ -114,15 +136,9 @@ class StepNumbers:
     def _report(self, accumulation: int) -> None:
         """Tell the broker which numbers are unused, and ask for the next block in time."""
         ahead = tuple((one, one + self._stride) for one in islice(self._ahead, AHEAD_MAX))
-        self._used = self._used.changed(last=self._last, ahead=ahead)
-        if self._engine.is_leader:
-            self._engine.parts.comm_thread.steps_used = self._used
+        self._report_used(self._used.changed(last=self._last, ahead=ahead))
         if self._asked is None and self._used.end and len(self._block) <= self._size // 2:
             self._ask(accumulation)
-
-    def go_back(self) -> None:
-        """Have the numbers of lost work given out again."""
-        self._goes_back = True
 
     @property
     def _done(self) -> int:
@@ -173,17 +189,12 @@ class StepNumbers:
 
     def _await_block(self) -> StepsGranted | None:
         engine = self._engine
-
-        def answer() -> StepsGranted | None:
-            serial, fields = engine.view.step_block or (0, {})
-            return StepsGranted(**fields) if serial == self._serial else None
-
-        if answer() is None:
+        if self._answer() is None:
             if self._size >= self._size_min and engine.view.is_connected:
                 self._size_min = min(2 * self._size_min, BLOCK_MAX)
             with counted_as_waiting(engine):
-                await_answer(engine, lambda: answer() is None)
-        return answer()
+                await_answer(engine, lambda: self._answer() is None)
+        return self._answer()
 
     def _adopt(self, granted: StepsGranted) -> bool:
         """Take an answer. Return False if it is from before an outage or a rollback."""

@@ -73,29 +73,25 @@ class DrivenScheduler:
         self.is_fractional = False
         """How often the script has called `step`, and whether with a fractional epoch."""
         restore_rates(scheduler.optimizer)
-        self._position: int = (
+        self.position: int = (
             scheduler.state_dict()["_schedulers"][0]["last_epoch"]
             if isinstance(scheduler, ChainedScheduler)
             else scheduler.last_epoch
         )
+        """The steps that the scheduler has taken."""
         self._groups: list[dict[str, Any]] = [
             {key: copy.deepcopy(group[key]) for key in SCHEDULED_KEYS if key in group}
             for group in scheduler.optimizer.param_groups
         ]
 
     @property
-    def position(self) -> int:
-        """The steps that the scheduler has taken."""
-        return self._position
-
-    @property
     def has_stepped(self) -> bool:
-        return self._position > 0
+        return self.position > 0
 
     @property
     def next_step(self) -> int:
         """The optimizer step of the script at which the rate changes next."""
-        return (self._position + 1) * self._period
+        return (self.position + 1) * self._period
 
     def foresee(self, count: int) -> list[float]:
         """Return the rates of up to `count` first steps of the scheduler, if they can be told. Call before `attach`."""
@@ -143,11 +139,11 @@ class DrivenScheduler:
 
     def advance_to(self, step: int) -> None:
         """Go on to the script's rate after `step` optimizer steps."""
-        while self._position < step // self._period:
+        while self.position < step // self._period:
             # The optimizer may have taken no step yet, which torch warns of.
-            with nullcontext() if self._position else warnings.catch_warnings(action="ignore", category=UserWarning):
+            with nullcontext() if self.position else warnings.catch_warnings(action="ignore", category=UserWarning):
                 self._class.step(self._scheduler)
-            self._position += 1
+            self.position += 1
 
     def show_rates(self) -> None:
         """Make `get_last_lr`, which the frameworks log, return the optimizer's rates."""
@@ -162,7 +158,7 @@ class DrivenScheduler:
         attached = type(self._scheduler)
         self.detach()
         _restart(self._scheduler, keeps_rates=keeps_rates)
-        self._scheduler.__class__, self._position = attached, 0
+        self._scheduler.__class__, self.position = attached, 0
 
     def detach(self) -> None:
         """Give the scheduler back to the script."""

@@ -156,10 +156,10 @@ class OwnProgress:
         return Timing(
             can_wait=not self.thread.is_shared,
             step_seconds=self.counters.recent_step_seconds,
-            round_seconds=self._machine.round_seconds,
+            round_seconds=self._machine.rounds.round_seconds,
             trained_seconds=max(0.0, self.counters.seconds),
             waited_seconds=max(0.0, waited),
             idle_seconds=max(0.0, self._seconds_idle + self.seconds_blocked) if self._privacy is None else 0.0,
-            overlapped_seconds=self._machine.overlapped_seconds,
-            waits_to_whiten=self._machine.waits_to_whiten,
+            overlapped_seconds=self._machine.rounds.overlapped_seconds,
+            waits_to_whiten=self._machine.rounds.waits_to_whiten,
         )

@@ -73,9 +73,8 @@ class StepCount:
     @property
     def warning(self) -> str:
         """The advice for a run that is too short, or an empty string."""
-        if (
-            self.scale_max >= self.num_workers > 1
-        ):  # a smaller batch would move the weights further than one worker does
+        # a smaller batch would move the weights further than one worker does
+        if self.scale_max >= self.num_workers > 1:
             return replace(self, num_workers=1).warning
         if (num_steps := max(1, round(self.steps_each))) >= STEPS_MIN:
             return ""

@@ -100,17 +100,20 @@ class SyncStateMachine:
         self.sync: Final = sync
         self.learner: Final = learner
         self.incarnation: Final = incarnation
-        self._num_steps = num_steps
+        self.num_steps = num_steps
+        """Inner steps taken, including those restored from a checkpoint."""
         self._interval = SyncInterval(sync, is_automatic=is_automatic)
-        self._wait = RoundWait(sync.num_fragments)
+        self.rounds: Final = RoundWait(sync.num_fragments)
         self._outage = OutageWait()
         self._joint = JointSubmission(sync.num_fragments)
         self.encoding: ContributionId | None = None
         """The contribution whose PayloadEncoded the next fragment of a joint submission waits for."""
         self._now = 0.0
         self._cursor: dict[int, int] = dict(cursor or {})
-        self._is_draining = False
-        self._is_stopped = False
+        self.is_draining = False
+        """Whether all unmerged work is submitted without waiting for the sync interval."""
+        self.is_stopped = False
+        """Whether Stop was issued. Later events are ignored."""
         self._is_holding_back = False
         """Whether contributions are paused for a checkpoint."""
         self._anchor_versions = anchor_versions
@@ -142,11 +145,6 @@ class SyncStateMachine:
     # ---------------------------------------------------------------------------------------------------------- queries
 
     @property
-    def num_steps(self) -> int:
-        """Inner steps taken, including those restored from a checkpoint."""
-        return self._num_steps
-
-    @property
     def interval_steps(self) -> int:
         """This learner's sync interval H. With dynamic intervals it follows the learner's speed."""
         return self._interval.steps
@@ -154,37 +152,12 @@ class SyncStateMachine:
     @property
     def wait_until(self) -> float | None:
         """None if the next step may begin. Otherwise send Boundary after each event, and at this time at the latest."""
-        return self._wait.until
-
-    @property
-    def round_seconds(self) -> float:
-        """Typical time from taking a delta to applying its version; 0 if unmeasured. Any thread may read this."""
-        return self._wait.round_seconds
-
-    @property
-    def overlapped_seconds(self) -> float:
-        """See `RoundWait.overlapped_seconds`."""
-        return self._wait.overlapped_seconds
-
-    @property
-    def waits_to_whiten(self) -> bool:
-        """See `RoundWait.waits_to_whiten`."""
-        return self._wait.waits_to_whiten
+        return self.rounds.until
 
     @property
     def cursor(self) -> Mapping[int, int]:
         """Data shard -> items consumed, as a read-only view."""
         return MappingProxyType(self._cursor)
-
-    @property
-    def is_draining(self) -> bool:
-        """Whether all unmerged work is submitted without waiting for the sync interval."""
-        return self._is_draining
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether Stop was issued. Later events are ignored."""
-        return self._is_stopped
 
     @property
     def fragments(self) -> tuple[FragmentSyncState, ...]:
@@ -246,7 +219,7 @@ class SyncStateMachine:
 
     def count_step(self, step: StepReport) -> bool:
         """Count an inner step. If the result is False, the caller must send Boundary."""
-        self._num_steps += 1
+        self.num_steps += 1
         self._tokens_counted += step.tokens
         self._uncounted.note(step)
         if step.cursor:
@@ -256,7 +229,7 @@ class SyncStateMachine:
 
     def resume(self) -> None:
         """Cancel a drain: contributions follow the sync interval again."""
-        self._is_draining = False
+        self.is_draining = False
 
     @property
     def has_reached_outage_limit(self) -> bool:
@@ -279,7 +252,7 @@ class SyncStateMachine:
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
         """Handle one event and return the instructions to execute, in order. `now` is in seconds."""
-        if self._is_stopped:
+        if self.is_stopped:
             return []
         self._now = now
         if isinstance(event, StepReport):
@@ -294,12 +267,12 @@ class SyncStateMachine:
             case RolledBack():
                 return self._handle_rollback(event.versions)
             case LeadLimited(steps=steps):
-                self._wait.limit(steps, waits_first=event.waits_first)
+                self.rounds.limit(steps, waits_first=event.waits_first)
                 self._outage.limit(event.outage_steps, event.outage)
                 self._interval.limit(0 if event.is_first else steps)
                 return []
             case DrainRequested():
-                self._is_draining, self._is_exact_drain = True, event.is_exact
+                self.is_draining, self._is_exact_drain = True, event.is_exact
                 return []
             case PayloadEncoded():
                 return self._handle_encoded(event)
@@ -331,7 +304,7 @@ class SyncStateMachine:
     def _handle_answer(self, answer: Answer) -> list[Instruction]:
         """Handle the reply to an offer. After MERGED, the contribution stays open until its version is applied."""
         if isinstance(answer, Fenced):
-            self._is_stopped = True
+            self.is_stopped = True
             return [stop_before_newer_incarnation(self.learner)]
         state = self._opened(answer.id)
         if state is None:
@@ -372,7 +345,7 @@ class SyncStateMachine:
             head = heads.get(state.fragment, 0)
             newest = max(state.base or 0, self._anchor_versions.get(state.fragment, 0))
             if newest > head:
-                self._is_stopped = True
+                self.is_stopped = True
                 return [stop_before_older_store(self.learner, state.fragment, newest, head)]
             instructions += self._restart(state, rows.get(state.fragment))
         for shard, position in ((shard, row.cursor[shard]) for row in welcome.rows for shard in row.cursor):
@@ -408,12 +381,12 @@ class SyncStateMachine:
         else:
             instructions = self._cross_in_order() if self.sync.is_deterministic else self._cross_freely()
         if not self._is_ahead or any(map(self._owes_step, self._trained)):
-            self._wait.until = None
+            self.rounds.until = None
         else:
             if self._is_lead_spent:
-                self._wait.wait(self._trained, self._now)
+                self.rounds.wait(self._trained, self._now)
             if self._outage.is_waiting and not self._is_lead_spent:  # also if that wait has just run out
-                self._wait.until = inf
+                self.rounds.until = inf
             instructions += self._outage.explain(self.learner, self._now)
         counted = self._tokens_counted
         self._offsets = tuple((state.base or 0, state.tokens - counted) for state in self._trained)
@@ -422,17 +395,17 @@ class SyncStateMachine:
     @property
     def _is_ahead(self) -> bool:
         """Whether the allowed steps are used up. A drain or a rollback does not wait here."""
-        if self._is_draining or self._is_rolling_back:
+        if self.is_draining or self._is_rolling_back:
             return False
         return self._is_lead_spent or self._outage.is_waiting
 
     @property
     def _is_lead_spent(self) -> bool:
-        return self._wait.steps_left(self._trained, self._num_steps) <= 0
+        return self.rounds.steps_left(self._trained, self.num_steps) <= 0
 
     @property
     def _waits_first(self) -> bool:
-        return self._wait.waits_first and self._wait.is_limited(self._trained) and not self._is_draining
+        return self.rounds.waits_first and self.rounds.is_limited(self._trained) and not self.is_draining
 
     def _owes_step(self, state: FragmentSyncState) -> bool:
         """Return whether a round asks for work that only another step gives. Its quorum may depend on that work."""
@@ -440,7 +413,7 @@ class SyncStateMachine:
         if self._waits_first and not needs_others:
             return False  # the round waits for a whole interval, and can end without it
         # An outage may have lost the request, or the contribution that answered it.
-        may_be_requested = needs_others and self._outage.has_spare_step(self._num_steps, len(self._trained))
+        may_be_requested = needs_others and self._outage.has_spare_step(self.num_steps, len(self._trained))
         is_requested = may_be_requested or self._pending[state.fragment].sync_request is not None
         return is_requested and state.can_contribute and not self._has_work(state)
 
@@ -468,7 +441,7 @@ class SyncStateMachine:
             self._needs_order = False
             stagger(self._states, self.sync.num_fragments, self._interval.steps)
         if self._outage.steps_max is not None:
-            self._outage.review(self._trained, self._num_steps, self._now, self._wait.bound_seconds)
+            self._outage.review(self._trained, self.num_steps, self._now, self.rounds.bound_seconds)
         instructions += self._contribute()
         self._num_quiet = self._count_quiet()
         return instructions
@@ -481,11 +454,11 @@ class SyncStateMachine:
                 return 0
             if state.can_contribute:
                 longest = max(longest, state.clock)
-        until_wait = min(wait.steps_left(self._trained, self._num_steps) for wait in (self._wait, self._outage))
+        until_wait = min(wait.steps_left(self._trained, self.num_steps) for wait in (self.rounds, self._outage))
         clocks = [state.clock for state in self._trained]
         until_turn = steps_until_turn(clocks, self._interval.steps, is_automatic=self._interval.is_automatic)
         remaining = min(self._interval.steps - longest, until_turn, until_wait)
-        return 0 if self._is_draining or self._waits_first else max(0, int(remaining) - 1)
+        return 0 if self.is_draining or self._waits_first else max(0, int(remaining) - 1)
 
     def _process_pending(self, state: FragmentSyncState) -> list[Instruction]:
         """Process a fragment's pending events at a boundary."""
@@ -523,7 +496,7 @@ class SyncStateMachine:
         instructions: list[Instruction] = [ApplyVersion(state.fragment, arrival.version, subtract)]
         if closed is not None:
             state.subtract(closed)
-            self._wait.end_round(state.fragment, self._now, is_whitened=arrival.is_whitened)
+            self.rounds.end_round(state.fragment, self._now, is_whitened=arrival.is_whitened)
             if self._unused_at is not None and closed.taken_at > self._unused_at:
                 self._unused_at = None
             instructions += self._close(state)
@@ -539,7 +512,7 @@ class SyncStateMachine:
         """Adopt the head. An earlier incarnation's pending contribution becomes open, with nothing to subtract."""
         row = arrival.row
         if row is not None and is_pending(row, arrival.version):
-            state.open = OpenContribution(row.id, has_payload=False, taken_at=self._num_steps)
+            state.open = OpenContribution(row.id, has_payload=False, taken_at=self.num_steps)
         else:
             state.last = None if row is None else row.id
         self._pending[state.fragment].arrived = None
@@ -568,7 +541,7 @@ class SyncStateMachine:
         if reason == UNUSED_REASON:
             logs = []
             if self._unused_at is None:
-                logs, self._unused_at = [log_unused(self.learner)], self._num_steps
+                logs, self._unused_at = [log_unused(self.learner)], self.num_steps
         if state.open is not None:
             state.open = replace(state.open, tokens=0, steps=0, seconds=0.0, has_payload=False, decay=())
         state.forget_work()
@@ -593,7 +566,7 @@ class SyncStateMachine:
         # Wait for the first WELCOME: it drops open contributions that the broker has not recorded.
         if not self._is_joined:
             return []
-        if self._is_holding_back and not self._is_draining:
+        if self._is_holding_back and not self.is_draining:
             return []
         if self._waits_first:
             return self._contribute_jointly()
@@ -623,7 +596,7 @@ class SyncStateMachine:
         ready = [state for state in self._states if state.can_contribute]
         due = self._joint.due(
             [state.clock for state in self._states],
-            self._wait.lead_steps,
+            self.rounds.lead_steps,
             able={state.fragment for state in ready if self._has_work(state)},
             requested={state.fragment for state in ready if self._pending[state.fragment].sync_request is not None},
             is_waiting=self._is_ahead,
@@ -640,10 +613,10 @@ class SyncStateMachine:
     def _has_work(self, state: FragmentSyncState) -> bool:
         if self._pending[state.fragment].is_zero:
             return False
-        return state.tokens > 0 or (self._is_draining and self._is_exact_drain)
+        return state.tokens > 0 or (self.is_draining and self._is_exact_drain)
 
     def _is_urgent(self, state: FragmentSyncState) -> bool:
-        if self._is_draining or self._outage.is_waiting:  # an outage may also have lost the sync requests
+        if self.is_draining or self._outage.is_waiting:  # an outage may also have lost the sync requests
             return True
         if self._pending[state.fragment].sync_request is None:
             return False
@@ -657,9 +630,9 @@ class SyncStateMachine:
         has_quorum = sync.quorum > 1 or sync.bounded_influence
         is_awaited = has_quorum and (sync.is_deterministic or pending.sync_request is not None)
         pending.sync_request = None
-        self._wait.begin_round(state.fragment, self._now)
+        self.rounds.begin_round(state.fragment, self._now)
         self._outage.begin_round(state.fragment, self._now)
-        take = state.open_contribution(new_id, taken_at=self._num_steps, cursor=dict(self._cursor))
+        take = state.open_contribution(new_id, taken_at=self.num_steps, cursor=dict(self._cursor))
         is_buffers = state.fragment >= sync.num_fragments
         return replace(take, is_awaited=True) if is_buffers and is_awaited and take.tokens else take
 
@@ -685,11 +658,11 @@ class SyncStateMachine:
         return instructions
 
     def _waits(self, state: FragmentSyncState) -> bool:
-        return self.sync.is_deterministic and not self._is_draining and state.open is not None
+        return self.sync.is_deterministic and not self.is_draining and state.open is not None
 
     def _is_early(self, state: FragmentSyncState) -> bool:
         """Return whether fewer than `overlap_steps` have passed since the contribution."""
-        return self._waits(state) and self._num_steps < state.due_step(self.sync.overlap_steps)
+        return self._waits(state) and self.num_steps < state.due_step(self.sync.overlap_steps)
 
     def _must_wait(self, state: FragmentSyncState) -> bool:
         """Return whether `overlap_steps` have passed and the contribution is still unresolved."""

@@ -30,7 +30,7 @@ def is_same(held: GlobalParameters, broker: Any) -> bool:
 
 def test_first_fetch_uses_a_snapshot(broker: Any) -> None:
     broker.publish(1, torch.ones(12), tokens=40)
-    held = fetcher(broker).newest()
+    held = fetcher(broker).update()
     assert held.versions == {0: 0, 1: 1}
     assert held.tokens == 20.0
     assert is_same(held, broker)
@@ -38,11 +38,11 @@ def test_first_fetch_uses_a_snapshot(broker: Any) -> None:
 
 def test_cached_version_advances_by_updates_bit_for_bit(broker: Any) -> None:
     source = fetcher(broker)
-    held = source.newest()
+    held = source.update()
     for step in range(3):
         broker.publish(0, torch.randn(15, generator=torch.Generator().manual_seed(step)), tokens=step)
     broker.asked.clear()
-    newer = source.newest(held)
+    newer = source.update(held)
     assert newer.versions == {0: 3, 1: 0}
     assert is_same(newer, broker)
     whole = broker.versions[0][-1].parameters
@@ -50,14 +50,14 @@ def test_cached_version_advances_by_updates_bit_for_bit(broker: Any) -> None:
     fetched = [message.digest for message in broker.asked if isinstance(message, Fetch)]
     assert len(fetched) == 3
     assert whole.digest not in fetched
-    assert held.versions == {0: 0, 1: 0}
+    assert newer is held
 
 
 def test_older_snapshot_advances_by_later_updates(broker: Any) -> None:
     for step in range(3):
         broker.publish(0, torch.randn(15, generator=torch.Generator().manual_seed(step)))
     broker.checkpoint = 1
-    held = fetcher(broker).newest()
+    held = fetcher(broker).update()
     assert held.versions == {0: 3, 1: 0}
     assert is_same(held, broker)
     assert sum(isinstance(message, Fetch) for message in broker.asked) == 4
@@ -65,7 +65,7 @@ def test_older_snapshot_advances_by_later_updates(broker: Any) -> None:
 
 def test_missing_snapshot_falls_back_to_the_update_chain(broker: Any) -> None:
     source = fetcher(broker)
-    held = source.newest()
+    held = source.update()
     broker.publish(0, torch.ones(15))
     head = broker.versions[0][-1]
     assert head.update is not None
@@ -81,25 +81,25 @@ def test_missing_snapshot_falls_back_to_the_update_chain(broker: Any) -> None:
         return original(message)
 
     broker._version_reply = restore_update  # type: ignore[method-assign]
-    assert is_same(source.newest(held), broker)
+    assert is_same(source.update(held), broker)
 
 
 def test_wrong_updates_fall_back_to_a_snapshot(broker: Any) -> None:
     source = fetcher(broker)
-    held = source.newest()
+    held = source.update()
     broker.publish(0, torch.ones(15))
     update = broker.versions[0][-1].update
     assert update is not None
     wrong = broker.keep(encode("int4", torch.ones(15)))
     broker.versions[0][-1] = broker.versions[0][-1].model_copy(update={"update": wrong})
-    assert is_same(source.newest(held), broker)
+    assert is_same(source.update(held), broker)
     assert [ask.base_version for ask in broker.asked if isinstance(ask, AskVersion)][-2:] == [None, 0]
 
 
 def test_parameters_with_a_wrong_digest_are_refused(broker: Any) -> None:
     broker.versions[1][0] = broker.versions[1][0].model_copy(update={"parameters_digest": "0" * 64})
     with pytest.raises(PayloadError, match="do not match the outer's digest"):
-        fetcher(broker).newest()
+        fetcher(broker).update()
     assert broker.count(AskVersion) < 20
 
 
@@ -107,7 +107,7 @@ def test_oversized_blob_is_not_fetched(broker: Any) -> None:
     huge = BlobRef(digest="f" * 64, size_bytes=1 << 40)
     broker.versions[0][0] = broker.versions[0][0].model_copy(update={"parameters": huge})
     with pytest.raises(PayloadError, match="at most"):
-        fetcher(broker).newest()
+        fetcher(broker).update()
     assert broker.count(Fetch) == 0
 
 
@@ -116,12 +116,12 @@ def test_fetch_from_a_silent_broker_times_out(broker: Any) -> None:
     broker.is_silent = True
     before = broker.clock.now()
     with pytest.raises(UnreachableError):
-        source.newest()
+        source.update()
     assert broker.clock.now() - before < 40.0
 
 
 def test_version_0_stays_available(broker: Any) -> None:
-    first = fetcher(broker).newest()
+    first = fetcher(broker).update()
     broker.publish(0, torch.ones(15))
     again = fetcher(broker).first()
     assert again.versions == {0: 0, 1: 0}
@@ -129,7 +129,7 @@ def test_version_0_stays_available(broker: Any) -> None:
 
 
 def test_tied_tensors_appear_under_all_their_names(broker: Any) -> None:
-    held = fetcher(broker).newest()
+    held = fetcher(broker).update()
     model = broker.new_model()
     held.load_into(model)
     tensors = held.tensors()
@@ -140,13 +140,13 @@ def test_tied_tensors_appear_under_all_their_names(broker: Any) -> None:
 
 
 def test_parameters_are_not_loaded_into_another_model(broker: Any) -> None:
-    held = fetcher(broker).newest()
+    held = fetcher(broker).update()
     with pytest.raises(ManifestMismatchError, match="no such tensor"):
         held.load_into(nn.Linear(3, 4))
 
 
 def assert_holds_the_newest(model, broker):
-    torch.testing.assert_close(model.state_dict(), fetcher(broker).newest().tensors(), atol=0, rtol=0)
+    torch.testing.assert_close(model.state_dict(), fetcher(broker).update().tensors(), atol=0, rtol=0)
 
 
 def test_a_float32_model_is_the_only_copy_and_advances_by_updates(broker: Any) -> None:

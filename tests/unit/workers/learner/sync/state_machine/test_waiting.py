@@ -78,7 +78,7 @@ def test_the_bound_follows_the_measured_round(kit):
     assert machine.wait_until == FIRST_WAIT_SECONDS
     merge(kit, machine, delta, now=7.0)
     run_ahead(kit, machine)
-    assert (machine.round_seconds, machine.wait_until) == (7.0, WAIT_ROUNDS * 7.0 + SLACK_SECONDS)
+    assert (machine.rounds.round_seconds, machine.wait_until) == (7.0, WAIT_ROUNDS * 7.0 + SLACK_SECONDS)
 
 
 def test_a_round_that_spans_an_outage_is_not_measured(kit):
@@ -87,7 +87,7 @@ def test_a_round_that_spans_an_outage_is_not_measured(kit):
     machine.handle(LeadLimited(0), 5.0)
     machine.handle(LeadLimited(4), 3600.0)
     merge(kit, machine, delta, now=3601.0)
-    assert machine.round_seconds == 0
+    assert machine.rounds.round_seconds == 0
 
 
 def test_after_a_wait_runs_out_there_is_none_until_that_fragment_has_a_version(kit):
@@ -191,7 +191,11 @@ def test_the_whitening_that_waiting_first_allows_is_left_out_of_the_report(kit, 
     machine = limited(kit, 4, waits_first=waits_first)
     [delta] = run_ahead(kit, machine)
     merge(kit, machine, delta, now=8.0, is_whitened=is_whitened)
-    assert (machine.round_seconds, machine.overlapped_seconds, machine.waits_to_whiten) == (8, seconds, seconds == 4)
+    assert (machine.rounds.round_seconds, machine.rounds.overlapped_seconds, machine.rounds.waits_to_whiten) == (
+        8,
+        seconds,
+        seconds == 4,
+    )
 
 
 def test_a_learner_without_a_lead_learns_that_it_no_longer_waits_first(kit):
@@ -200,7 +204,7 @@ def test_a_learner_without_a_lead_learns_that_it_no_longer_waits_first(kit):
         machine.handle(LeadLimited(0, waits_first), 0.0)
     [delta] = run_ahead(kit, machine)
     merge(kit, machine, delta, now=8.0, is_whitened=True)
-    assert (machine.overlapped_seconds, machine.waits_to_whiten) == (8, False)
+    assert (machine.rounds.overlapped_seconds, machine.rounds.waits_to_whiten) == (8, False)
 
 
 def causes_at(machine, now):
@@ -237,7 +241,7 @@ def test_without_an_outage_a_single_learner_never_waits_and_measures_its_rounds(
     [delta] = run_ahead(kit, machine)
     machine.handle(LeadLimited(0, outage_steps=21), 0.0)
     merge(kit, machine, delta, now=7.0)
-    assert (machine.num_steps, machine.round_seconds) == (100, 7.0)
+    assert (machine.num_steps, machine.rounds.round_seconds) == (100, 7.0)
 
 
 @pytest.mark.parametrize(
