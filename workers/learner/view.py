@@ -15,10 +15,7 @@ class View:
 
     name: str
     budget: dict[str, Any]
-    """The fields of the run record's budget. The next three are its other parts that can change."""
-    budget_cuts: list[dict[str, Any]] = field(default_factory=list)
-    rate_change: dict[str, Any] | None = None
-    rollbacks: list[dict[str, Any]] = field(default_factory=list)
+    """The fields of the run record's budget."""
     state: dict[str, Any]
     """The result of `Learner.state_dict`."""
     shards: dict[int, int] = field(default_factory=dict)

@@ -9,6 +9,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from isles.proto.errors import ManifestError
 from isles.workers.learner.checks.check import Check
+from isles.workers.learner.optimizers.adapter import parameters_of
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors, check_optimizer
 
@@ -45,11 +46,10 @@ class OptimizerWatch(Check):
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         if torch.compiler.is_compiling() or any(optimizer is one for one in self._optimizers):
             return
-        if (suspects := _held_by([optimizer]) & self._unoptimized.keys()) and (
-            lost := suspects - _held_by(self._optimizers)
-        ):
+        suspects = _held_by([optimizer]) & self._unoptimized.keys()
+        if suspects and (lost := suspects - _held_by(self._optimizers)):
             self._left_out = min(self._unoptimized[key] for key in lost), type(optimizer).__name__
 
 
 def _held_by(optimizers: Iterable[Optimizer]) -> set[int]:
-    return {id(one) for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
+    return set(map(id, parameters_of(*optimizers)))

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from isles.proto.errors import ScriptError
 from isles.workers.learner.averages.updates import READ_STEPS, UpdateProbe, is_copy
 from isles.workers.learner.checks.check import Check
-from isles.workers.learner.optimizers.adapter import nested_optimizers
+from isles.workers.learner.optimizers.adapter import nested_optimizers, parameters_of
 from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.telemetry import HostCopy
 from isles.workers.learner.tensors.dtensors import local
@@ -78,8 +78,8 @@ class UndeclaredAverage(Check):
     def _is_optimizers(self, copy: Tensor) -> bool:
         for optimizer in nested_optimizers(self._optimizers):
             states = (state for state in getattr(optimizer, "state", {}).values() if isinstance(state, dict))
-            trained = (one for group in optimizer.param_groups for one in group["params"])
-            if any(one is copy for one in (*trained, *(value for state in states for value in state.values()))):
+            held = (*parameters_of(optimizer), *(value for state in states for value in state.values()))
+            if any(one is copy for one in held):
                 return True
         return False
 

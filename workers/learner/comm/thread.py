@@ -153,7 +153,7 @@ class CommThread:
         """The leased data shards with their cursors; replaced as a whole."""
         self.payloads: dict[ContributionId, bytes] = dict(payloads)
         """Payloads of open contributions; other threads only read."""
-        self.decay_lengthening = 1.0
+        self.decay_lengthening: float = 1.0
         """Of the newest version of trained parameters."""
         self.unreported: dict[int, tuple[int, ...]] = {}
         """`Encoded.unreported` of each fragment's newest contribution; replaced as a whole."""
@@ -170,7 +170,7 @@ class CommThread:
         self.is_validating = False
         """Set by the training thread while it validates the global model."""
         self.hello = connection.client.hello
-        self.is_connected = True
+        self.is_connected: bool = True
         """Whether the home broker answers. A relay that has lost it does not count."""
         self.watch = RunWatch()
         self.costs = CostMeter(flat.num_values, shares_cpu=shares_cpu)

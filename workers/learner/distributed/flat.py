@@ -11,7 +11,7 @@ from isles.proto.run.manifest import Manifest
 from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.layout import Layout
-from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
+from isles.workers.learner.distributed.rank_model import RankModel
 from isles.workers.learner.tensors.flat import Bucket, FlatModel, FlatViews
 from isles.workers.learner.tensors.slots import EXACT_DTYPES
 
@@ -80,7 +80,7 @@ class GroupFlatModel(FlatModel):
             name, spec = place.name, self._layout.specs[place.tensor_name]
             if spec.role == "buffer_bits":  # the vector holds them exactly
                 continue
-            if (dtype := dtype_named(spec.dtype)) != torch.float32:
+            if (dtype := getattr(torch, spec.dtype)) != torch.float32:
                 lives[name] = memory.empty(place.shape, dtype)
                 self._read("live", spec.dtype, {name: lives[name]})
             if dtype not in EXACT_DTYPES:

@@ -13,7 +13,7 @@ from isles.proto.run.manifest import Manifest, Role, TensorSpec
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.flat import GroupFlatModel
 from isles.workers.learner.distributed.layout import Layout, RankReport
-from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
+from isles.workers.learner.distributed.rank_model import RankModel
 from isles.workers.learner.tensors.inspection import NO_ROLES, ModelTensors, values_digest
 
 
@@ -96,6 +96,6 @@ class RankGroup:
 
     def _read_frozen(self, name: str) -> torch.Tensor:
         spec = self.layout.specs[name]
-        whole = torch.empty(spec.shape, dtype=dtype_named(spec.dtype), device=HOST)
+        whole = torch.empty(spec.shape, dtype=getattr(torch, spec.dtype), device=HOST)
         self.calls.run(self.rank.read, "frozen", [spec.name], spec.dtype, wholes={spec.name: whole})
         return whole

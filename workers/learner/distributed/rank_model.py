@@ -137,7 +137,7 @@ class RankModel:
         for parts in self._parts_by_rank.values():
             parts.update(stripe_parts(self.places.values(), parts))
         sources: dict[str, nn.Parameter | BufferSlot] = {**self.tensors.parameters, **self.tensors.buffers}
-        dtypes = {spec.name: dtype_named(spec.dtype) for spec in manifest.tensors}
+        dtypes = {spec.name: getattr(torch, spec.dtype) for spec in manifest.tensors}
         self.slots = {}
         for name, place in self.places.items():
             if name in self._parts and box_size(self._parts[name].box):
@@ -174,7 +174,7 @@ class RankModel:
     @torch.no_grad()
     def read(self, what: str, names: Sequence[str], dtype: str, *, wholes: Tensors | None = None) -> None:
         """Gather the `exact`, `live`, `residual` or `frozen` values of these tensors on the leader."""
-        self._transfer.gather(names, dtype_named(dtype), lambda *part: self.read_part(what, *part), wholes or {})
+        self._transfer.gather(names, getattr(torch, dtype), lambda *part: self.read_part(what, *part), wholes or {})
 
     @torch.no_grad()
     def read_part(self, what: str, name: str, out: torch.Tensor) -> None:
@@ -318,10 +318,3 @@ class RankModel:
                 if one.name in checkpoint.lives:
                     residual = checkpoint.lags.get(one.name)
                     slot.restore(cut(checkpoint.lives[one.name], box), None if residual is None else cut(residual, box))
-
-
-def dtype_named(name: str) -> torch.dtype:
-    """Return the dtype for a name in a manifest."""
-    dtype = vars(torch)[name]
-    assert isinstance(dtype, torch.dtype)
-    return dtype

@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import KEEP_LEDGER, ConfigError
 from isles.workers.learner.checkpoint import Checkpoint
+from isles.workers.learner.optimizers.adapter import parameters_of
 from isles.workers.learner.optimizers.declared_settings import DECLARED, DeclaredSettings
 from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.optimizers.state import KIND, pack
@@ -59,7 +60,7 @@ def shard_entries(
         if name.partition(":")[2] not in of_others:
             entries.append(("local", 0, name, "", _pack_part(average, average, name)))
     for number, optimizer in enumerate(optimizers):
-        saved, parameters = optimizer.state_dict(), _parameters(optimizer)
+        saved, parameters = optimizer.state_dict(), parameters_of(optimizer)
         states = dict(saved["state"])
         for index, parameter in enumerate(parameters):
             name, state = names[id(parameter)], states.pop(index, {})
@@ -136,10 +137,6 @@ def _names(tensors: ModelTensors) -> Mapping[int, str]:
     return defaultdict(str, {id(named[name]): name for name in tensors.names if name in named})
 
 
-def _parameters(optimizer: Optimizer) -> list[Tensor]:
-    return [one for group in optimizer.param_groups for one in group["params"]]
-
-
 def _pack_part(value: Any, parameter: Tensor, path: str) -> Any:
     if not is_dtensor(parameter):
         return pack(value, path)
@@ -157,7 +154,7 @@ def _pack_part(value: Any, parameter: Tensor, path: str) -> Any:
 
 def _by_number(saved: dict[str, Any], optimizer: Optimizer) -> dict[str, Any]:
     """Shard the state that one process saved."""
-    parameters = _parameters(optimizer)
+    parameters = parameters_of(optimizer)
     if not any(map(is_dtensor, parameters)):
         return saved
     states = dict(saved["state"])
@@ -188,7 +185,7 @@ def _by_name(entries: Iterable[Entry], number: int, optimizer: Optimizer, names:
         declared.append(dict(enumerate(holders[holder].get(DECLARED, ()))).get(place))
         indices = list(range(start, start := start + len(group["params"])))
         groups.append({key: value for key, value in found.items() if key != "param_names"} | {"params": indices})
-    for index, parameter in enumerate(_parameters(optimizer)):
+    for index, parameter in enumerate(parameters_of(optimizer)):
         if state := parts.get(names[id(parameter)]):
             states[index] = {key: _assemble(values, parameter, key) for key, values in state.items()}
     return {**rests[0], "state": states, "param_groups": groups, DECLARED: declared}

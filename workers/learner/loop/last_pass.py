@@ -8,7 +8,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.workers.learner.checks.module_hook import uncopied
-from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, nested_optimizers
+from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, nested_optimizers, parameters_of
 from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.tensors.dtensors import local, overwrite
 
@@ -59,7 +59,7 @@ def undone_steps(
     They are copied once, because an optimizer such as SAM moves them before the step that has hooks. A capture
     moves nothing, and its graph must not hold the copies.
     """
-    trained = {id(one): one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
+    trained = {id(one): one for one in parameters_of(*optimizers)}
     parameters = [(one, _copy(one)) for one in trained.values()]
 
     def restore(*_: object) -> None:

@@ -23,6 +23,10 @@ def nested_optimizers(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
     return list(found.values())
 
 
+def parameters_of(*optimizers: Optimizer) -> list[Tensor]:
+    return [one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]]
+
+
 def is_wrapper(optimizer: Optimizer) -> bool:
     return len(_with_held(optimizer)) > 1
 

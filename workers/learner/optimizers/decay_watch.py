@@ -17,7 +17,14 @@ from torch.optim import Optimizer
 
 from isles.proto.errors import ScriptError
 from isles.proto.run.manifest import Manifest
-from isles.workers.learner.optimizers.adapter import Group, Subscriber, has_hooks, is_wrapper, nested_optimizers
+from isles.workers.learner.optimizers.adapter import (
+    Group,
+    Subscriber,
+    has_hooks,
+    is_wrapper,
+    nested_optimizers,
+    parameters_of,
+)
 from isles.workers.learner.optimizers.decay_thinning import DecayThinner
 from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.optimizers.step_scaling import DECLARED_KEYS
@@ -79,8 +86,7 @@ class _Watched:
         """The rates and decays at the capture. A replay reads the tensors among them again, but not the floats."""
         self._first_rate = max((_as_float(rate) for _, rate, _ in self._captured), default=0.0)
         self._slots = slots
-        inner = nested_optimizers([optimizer])[1:]
-        self._others = {id(one) for held in inner for group in held.param_groups for one in group["params"]}
+        self._others = set(map(id, parameters_of(*nested_optimizers([optimizer])[1:])))
         """The tensors of the optimizers that this one wraps."""
         self._is_in_step = False
         self._hooks = Subscriber(self._before_step, self._after_step, self._after_replay).follow([optimizer])

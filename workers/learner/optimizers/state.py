@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from isles.proto.errors import KEEP_LEDGER, ConfigError
 from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
+from isles.workers.learner.optimizers.adapter import parameters_of
 from isles.workers.learner.tensors.dtensors import is_dtensor
 from isles.workers.learner.tensors.inspection import has_memory
 
@@ -44,7 +45,7 @@ def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
             {key: write_into(before.get(key), value, written) for key, value in optimizer.param_groups[number].items()}
         )
         optimizer.param_groups[number] = group
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    parameters = parameters_of(optimizer)
     for number, kept in saved.get("state", {}).items():
         if not isinstance(number, int) or not isinstance(kept, dict):
             continue  # not per-parameter state

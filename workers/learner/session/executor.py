@@ -98,7 +98,7 @@ class SyncExecutor:
         self.deltas = DeltaBuffers(flat, machine.sync) if parts is None else DeviceDeltas(flat, machine.sync, parts)
         self.timeline = timeline_of(flat.device if parts is None else parts.own.device, clock)
         self._memory = HostMemory(is_pinned=parts is not None and has_streams(parts.own.device))
-        self.non_finite = NonFiniteWatch()
+        self.non_finite: NonFiniteWatch = NonFiniteWatch()
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
         self._awaited: set[int] = set()

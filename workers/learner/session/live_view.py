@@ -6,23 +6,19 @@ from itertools import chain
 from typing import Any, Final
 
 from isles.proto.messages import Workload
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.saved_state import SavedState
 from isles.workers.learner.view import View
 
 
-def _computed(read: Callable[[Components], object]) -> property:
+def _computed(read: Callable[[Components], object]) -> Any:
     return property(lambda view: read(view.parts))
 
 
 def _shards(parts: Components) -> dict[int, int]:
     cursor = parts.machine.cursor
     return {shard: max(taken, cursor.get(shard, 0)) for shard, taken in parts.comm_thread.shards.items()}
-
-
-def _rate_change(parts: Components) -> dict[str, Any] | None:
-    change = parts.run_progress.record.last_rate_change
-    return None if change is None else change.model_dump()
 
 
 def _step_block(parts: Components) -> tuple[int, dict[str, Any]] | None:
@@ -69,9 +65,6 @@ class LiveView:
     name = _computed(lambda parts: parts.machine.learner)
     data_seed = _computed(lambda parts: parts.data_seed)
     budget = _computed(lambda parts: parts.run_progress.record.budget.model_dump())
-    budget_cuts = _computed(lambda parts: [cut.model_dump() for cut in parts.run_progress.record.budget_cuts])
-    rate_change = _computed(_rate_change)
-    rollbacks = _computed(lambda parts: [one.model_dump() for one in parts.run_progress.record.rollbacks])
     tokens = _computed(lambda parts: parts.own_progress.tokens)
     num_steps = _computed(lambda parts: parts.machine.num_steps)
     progress = _computed(lambda parts: parts.run_progress.progress)
@@ -99,12 +92,12 @@ class LiveView:
 _FIELDS: Final = [name for name in vars(LiveView) if name in View.__dataclass_fields__]
 
 
-def pack_view(view: View) -> list[Any]:
-    """Return msgpack data. Read the fields in the order of their definition, and again if the budget changes."""
+def pack_view(view: LiveView) -> tuple[list[Any], RunRecord]:
+    """Return msgpack data and the record. Read the fields in their order above, and again if the budget changes."""
     while True:
         budget, values = view.budget, [getattr(view, name) for name in _FIELDS]
-        if view.budget == budget:
-            return [one.model_dump() if isinstance(one, Workload) else one for one in values]
+        if (record := view.parts.run_progress.record).budget.model_dump() == budget:
+            return [one.model_dump() if isinstance(one, Workload) else one for one in values], record
 
 
 def unpack_view(values: Sequence[Any]) -> View:

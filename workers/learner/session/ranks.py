@@ -10,20 +10,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from isles.proto.run.budget_cuts import BudgetCut
-from isles.proto.run.record import Budget, RateChange, Rollback, RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.checks.owner import REFUSALS
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.distributed.topology import Topology
 from isles.workers.learner.session.interface import LearnerSession, not_started
-from isles.workers.learner.session.live_view import pack_view, unpack_view
+from isles.workers.learner.session.live_view import LiveView, pack_view, unpack_view
 from isles.workers.learner.session.local import LocalSession
 from isles.workers.learner.session.model_access import GroupAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.sync.decay import join_ranks
 from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
-from isles.workers.learner.view import View
 
 Lead = Callable[[list[Any]], Any]
 """The leader's part of a collective call. It receives the arguments of all ranks."""
@@ -38,6 +36,8 @@ class RankSession(LearnerSession):
         self._local = local
         self.group = GroupAccess(options, topology)
         self._record: RunRecord | None = None
+        self._shared_record: RunRecord | None = None
+        """On the leader, the original of `_record`. A record is large, so it is sent only when it has changed."""
         self._has_lost_broker = False
         self._drain_result: bool | None = None
 
@@ -75,13 +75,11 @@ class RankSession(LearnerSession):
     # ------------------------------------------------------------------------------------------------------------ calls
 
     def start(self) -> None:
-        def lead(_: list[Any]) -> str:
+        def lead(_: list[Any]) -> None:
             self._local.join(self.group)
             self.group.flat.initial.clear()
-            return self._local.record.model_dump_json()
 
-        record = self.call("start", lead)
-        self._record = RunRecord.model_validate_json(record)
+        self.call("start", lead)
 
     def step(self, report: Callable[[], StepReport]) -> None:
         def lead(packed: list[Any]) -> None:
@@ -169,8 +167,7 @@ class RankSession(LearnerSession):
         """Make a collective call (see `Calls.call`), and update the properties on all ranks."""
 
         def lead_and_share(arguments: list[Any]) -> tuple[Any, Any]:
-            result, local = lead(arguments), self._local
-            return result, (pack_view(local.view), local.has_lost_broker()) if local.is_started else None
+            return lead(arguments), self._pack_state() if self._local.is_started else None
 
         try:
             result, shared = self.group.calls.call(name, prepare, lead_and_share, is_step=name == "step")
@@ -178,24 +175,18 @@ class RankSession(LearnerSession):
             self._options.checks.remember(refusal)
             raise
         if shared is not None:
-            values, self._has_lost_broker = shared
+            values, record, self._has_lost_broker = shared
             self._view = unpack_view(values)
             self.label = self._view.name
-            if self._record is not None:
-                self._record = _follow_leader(self._record, self._view)
+            if record:
+                self._record = RunRecord.model_validate_json(record)
         return result
+
+    def _pack_state(self) -> tuple[list[Any], str, bool]:
+        values, record = pack_view(LiveView(self._local.parts))
+        is_new, self._shared_record = record is not self._shared_record, record
+        return values, record.model_dump_json() if is_new else "", self._local.has_lost_broker()
 
 
 def _pack_step(step: StepReport) -> dict[str, Any]:
     return dataclasses.asdict(dataclasses.replace(step, decay={})) | {"decay": dict(step.decay)}  # asdict is slow
-
-
-def _follow_leader(record: RunRecord, view: View) -> RunRecord:
-    """Return the record with the changes that the leader has adopted since the join."""
-    if view.budget_cuts or view.budget[record.budget.unit] != record.budget.amount:
-        record = record.with_budget(Budget(**view.budget), tuple(BudgetCut(**cut) for cut in view.budget_cuts))
-    if view.rate_change is not None:
-        record = record.with_rate_change(RateChange(**view.rate_change))
-    if len(view.rollbacks) > len(record.rollbacks):
-        record = record.model_copy(update={"rollbacks": tuple(Rollback(**fields) for fields in view.rollbacks)})
-    return record

@@ -37,5 +37,7 @@ def test_a_worker_in_a_run_computes_every_field():
 
 def test_all_properties_follow_a_budget_that_is_raised_while_they_are_read(monkeypatch):
     monkeypatch.setattr("isles.workers.learner.session.live_view.SavedState", MagicMock())
-    copy = unpack_view(pack_view(LiveView(MagicMock(run_progress=RaisedMeanwhile(), **NO_VALIDATIONS))))
+    values, record = pack_view(LiveView(MagicMock(run_progress=RaisedMeanwhile(), **NO_VALIDATIONS)))
+    copy = unpack_view(values)
+    assert record.budget.tokens == 20
     assert (copy.budget["tokens"], copy.progress, copy.budget_reached) == (20, 0.5, False)
