@@ -34,6 +34,8 @@ def for_python_3_12(source: str) -> str:
                 function.id = "stand_in_map"
             case ast.ImportFrom("compression"):
                 part.module = "backports"
+            case ast.Attribute(ast.Attribute(library, "foreach"), name):  # such a machine's torch is older too
+                part.value, part.attr = library, f"_foreach_{name}"
             case ast.Name("frozendict" | "sentinel"):
                 part.id = f"stand_in_{part.id}"
             case ast.Compare(
