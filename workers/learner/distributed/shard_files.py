@@ -25,10 +25,13 @@ from torch.optim import Optimizer
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import KEEP_LEDGER, ConfigError
 from isles.workers.learner.checkpoint import Checkpoint
+from isles.workers.learner.optimizers.adapter import parameters_of
 from isles.workers.learner.optimizers.declared_settings import DECLARED, DeclaredSettings
+from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.optimizers.state import KIND, pack
 from isles.workers.learner.tensors.dtensors import box_of, box_shape, box_size, cut, is_dtensor, local, whole_box
 from isles.workers.learner.tensors.inspection import ModelTensors, has_memory
+from isles.workers.learner.tensors.local_tensors import check_saved, restore_parameters
 from isles.workers.learner.tensors.names import named_tensors
 
 SHARD: Final = "shard"
@@ -57,7 +60,7 @@ def shard_entries(
         if name.partition(":")[2] not in of_others:
             entries.append(("local", 0, name, "", _pack_part(average, average, name)))
     for number, optimizer in enumerate(optimizers):
-        saved, parameters = optimizer.state_dict(), _parameters(optimizer)
+        saved, parameters = optimizer.state_dict(), parameters_of(optimizer)
         states = dict(saved["state"])
         for index, parameter in enumerate(parameters):
             name, state = names[id(parameter)], states.pop(index, {})
@@ -102,6 +105,22 @@ def for_this_rank(checkpoint: Checkpoint, tensors: ModelTensors, optimizers: Seq
     return replace(checkpoint, optimizer_state=state, buffers=buffers)
 
 
+def restore_local_state(
+    checkpoint: Checkpoint, tensors: ModelTensors, optimizers: InnerOptimizers, merged: Container[str]
+) -> list[str]:
+    """Restore all but the fragments, and return what `InnerOptimizers.load` does. `merged` names their tensors."""
+    saved = checkpoint.buffers
+    check_saved(tensors.local_parameters, saved)
+    differences = optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
+    restore_parameters(tensors.local_parameters, saved)
+    if all(name in saved and saved[name].shape == one.shape for name, one in tensors.averages.items()):
+        restore_parameters(tensors.averages, saved)  # otherwise the checkpoint has no average, or another
+    for name, buffer in tensors.buffers.items():
+        if name in saved and not is_dtensor(buffer.tensor):
+            buffer.put(saved[name], is_merged=name in merged)
+    return differences
+
+
 def whole_buffers(checkpoint: Checkpoint) -> dict[str, Tensor]:
     """Return a checkpoint's buffers and local parameters, whichever ranks wrote them."""
     parts = defaultdict(list)
@@ -116,10 +135,6 @@ def _names(tensors: ModelTensors) -> Mapping[int, str]:
     """Return tensor ID -> name; empty for a tensor outside the model, which has no state."""
     named = named_tensors(tensors.model, [spec.name for spec in tensors.specs])
     return defaultdict(str, {id(named[name]): name for name in tensors.names if name in named})
-
-
-def _parameters(optimizer: Optimizer) -> list[Tensor]:
-    return [one for group in optimizer.param_groups for one in group["params"]]
 
 
 def _pack_part(value: Any, parameter: Tensor, path: str) -> Any:
@@ -139,7 +154,7 @@ def _pack_part(value: Any, parameter: Tensor, path: str) -> Any:
 
 def _by_number(saved: dict[str, Any], optimizer: Optimizer) -> dict[str, Any]:
     """Shard the state that one process saved."""
-    parameters = _parameters(optimizer)
+    parameters = parameters_of(optimizer)
     if not any(map(is_dtensor, parameters)):
         return saved
     states = dict(saved["state"])
@@ -170,7 +185,7 @@ def _by_name(entries: Iterable[Entry], number: int, optimizer: Optimizer, names:
         declared.append(dict(enumerate(holders[holder].get(DECLARED, ()))).get(place))
         indices = list(range(start, start := start + len(group["params"])))
         groups.append({key: value for key, value in found.items() if key != "param_names"} | {"params": indices})
-    for index, parameter in enumerate(_parameters(optimizer)):
+    for index, parameter in enumerate(parameters_of(optimizer)):
         if state := parts.get(names[id(parameter)]):
             states[index] = {key: _assemble(values, parameter, key) for key, values in state.items()}
     return {**rests[0], "state": states, "param_groups": groups, DECLARED: declared}

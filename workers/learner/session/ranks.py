@@ -6,25 +6,22 @@ reads that copy too, so all ranks take the same branches.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from isles.proto.messages import ShardGroup
-from isles.proto.run.budget_cuts import BudgetCut
-from isles.proto.run.record import Budget, RateChange, Rollback, RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.checks.owner import REFUSALS
-from isles.workers.learner.distributed.group import RankGroup
+from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.distributed.topology import Topology
-from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
-from isles.workers.learner.session.live_view import pack_view, unpack_view
+from isles.workers.learner.session.interface import LearnerSession, not_started
+from isles.workers.learner.session.live_view import LiveView, pack_view, unpack_view
 from isles.workers.learner.session.local import LocalSession
 from isles.workers.learner.session.model_access import GroupAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.sync.decay import join_ranks
 from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.tensors.inspection import ModelTensors
-from isles.workers.learner.view import View
 
 Lead = Callable[[list[Any]], Any]
 """The leader's part of a collective call. It receives the arguments of all ranks."""
@@ -35,37 +32,16 @@ class RankSession(LearnerSession):
 
     def __init__(self, options: Options, local: LocalSession, topology: Topology) -> None:
         self.label = local.label
-        self.has_left = False
-        self.holds_final: bool | None = None
         self._options = options
         self._local = local
-        self.group = RankGroup(
-            topology,
-            options.model,
-            options.optimizers,
-            checks=options.checks,
-            learner=options.hello.id,
-            local_tensors=options.local_tensors,
-            averages=options.averages,
-            timeout_seconds=options.join_timeout_seconds,
-            should_stop=options.should_stop,
-        )
-        self._view: View | None = None
+        self.group = GroupAccess(options, topology)
         self._record: RunRecord | None = None
+        self._shared_record: RunRecord | None = None
+        """On the leader, the original of `_record`. A record is large, so it is sent only when it has changed."""
         self._has_lost_broker = False
         self._drain_result: bool | None = None
 
     # ------------------------------------------------------------------------------------------------------------ state
-
-    @property
-    def is_started(self) -> bool:
-        return self._view is not None
-
-    @property
-    def view(self) -> View:
-        if self._view is None:
-            raise not_started(self.label)
-        return self._view
 
     @property
     def record(self) -> RunRecord:
@@ -99,13 +75,11 @@ class RankSession(LearnerSession):
     # ------------------------------------------------------------------------------------------------------------ calls
 
     def start(self) -> None:
-        def lead(_: list[Any]) -> str:
-            self._local.join(GroupAccess(self._options, self.group))
+        def lead(_: list[Any]) -> None:
+            self._local.join(self.group)
             self.group.flat.initial.clear()
-            return self._local.record.model_dump_json()
 
-        record = self.call("start", lead)
-        self._record = RunRecord.model_validate_json(record)
+        self.call("start", lead)
 
     def step(self, report: Callable[[], StepReport]) -> None:
         def lead(packed: list[Any]) -> None:
@@ -118,9 +92,6 @@ class RankSession(LearnerSession):
 
         self._call_on_model("step", lead, lambda: _pack_step(report()))
         self._local.follow_decay(self.view, self.record)
-
-    def ends_loop(self) -> bool:
-        return self.view.budget_reached
 
     def await_peers(self) -> None:
         if self.view.budget_reached:
@@ -138,13 +109,11 @@ class RankSession(LearnerSession):
     def shared_signal(self, number: int) -> int:
         return int(self.call("signal", max, lambda: int(number))) if self.stop_requested else 0
 
-    def request_shards(
-        self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
-    ) -> None:
-        self._check_active()
+    def request_shards(self, request: RequestShards) -> None:
+        self.check_active()
         self.view.is_awaiting_shards = True  # until the next call brings the leader's value
         if self.group.calls.channel.is_leader:
-            self._local.request_shards(num_wanted, returned, total, groups)
+            self._local.request_shards(request)
 
     def begin_validation(self) -> None:
         if self.holds_final is None:
@@ -189,23 +158,16 @@ class RankSession(LearnerSession):
         self.has_left = self.is_started
         self._local.close()
 
-    def _check_active(self) -> None:
-        if self.has_left:
-            raise already_left(self.label)
-        if not self.is_started:
-            raise not_started(self.label)
-
     def _call_on_model(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call that may read or write the parameters."""
-        self._check_active()
+        self.check_active()
         return self.call(name, lead, prepare)
 
     def call(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call (see `Calls.call`), and update the properties on all ranks."""
 
         def lead_and_share(arguments: list[Any]) -> tuple[Any, Any]:
-            result, local = lead(arguments), self._local
-            return result, (pack_view(local.view), local.has_lost_broker()) if local.is_started else None
+            return lead(arguments), self._pack_state() if self._local.is_started else None
 
         try:
             result, shared = self.group.calls.call(name, prepare, lead_and_share, is_step=name == "step")
@@ -213,24 +175,18 @@ class RankSession(LearnerSession):
             self._options.checks.remember(refusal)
             raise
         if shared is not None:
-            values, self._has_lost_broker = shared
+            values, record, self._has_lost_broker = shared
             self._view = unpack_view(values)
             self.label = self._view.name
-            if self._record is not None:
-                self._record = _follow_leader(self._record, self._view)
+            if record:
+                self._record = RunRecord.model_validate_json(record)
         return result
+
+    def _pack_state(self) -> tuple[list[Any], str, bool]:
+        values, record = pack_view(LiveView(self._local.parts))
+        is_new, self._shared_record = record is not self._shared_record, record
+        return values, record.model_dump_json() if is_new else "", self._local.has_lost_broker()
 
 
 def _pack_step(step: StepReport) -> dict[str, Any]:
     return dataclasses.asdict(dataclasses.replace(step, decay={})) | {"decay": dict(step.decay)}  # asdict is slow
-
-
-def _follow_leader(record: RunRecord, view: View) -> RunRecord:
-    """Return the record with the changes that the leader has adopted since the join."""
-    if view.budget_cuts or view.budget[record.budget.unit] != record.budget.amount:
-        record = record.with_budget(Budget(**view.budget), tuple(BudgetCut(**cut) for cut in view.budget_cuts))
-    if view.rate_change is not None:
-        record = record.with_rate_change(RateChange(**view.rate_change))
-    if len(view.rollbacks) > len(record.rollbacks):
-        record = record.model_copy(update={"rollbacks": tuple(Rollback(**fields) for fields in view.rollbacks)})
-    return record
