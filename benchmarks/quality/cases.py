@@ -23,8 +23,6 @@ NARROW: Final = "isles without wide whitening"
 SITES: Final = "isles with site weights"
 SMALL_BATCH: Final = "isles with a quarter of the batch"
 AVERAGING: Final = "federated averaging"
-LONGER: Final = "isles, 4/3 of the steps"
-"""AdamW for about as long as Muon takes on a CPU."""
 
 SCAVENGING: Final = "scavenging"
 REPLACEMENT: Final = "replacement"
@@ -110,7 +108,7 @@ def problem(data: str, rate: float, optimizer: str = "adamw", *more_methods: str
 
 
 FOR_CHOOSING: Final = (
-    Workload("gpt", 0.004, methods=(DATA_PARALLEL, ISLES, FIXED)),
+    Workload("gpt", 0.004),
     Workload("gpt", 0.016, "muon"),
     Workload("code", 0.008),
     Workload("code", 0.008, num_learners=16, seeds=(2,), is_swept=False),
@@ -130,7 +128,7 @@ HELD_OUT: Final = (
     Workload("gpt", 0.008, num_learners=2),
     Workload("code", 0.008, num_learners=32, seeds=(2,), is_swept=False),
     Workload("code", 0.008, num_learners=32, seeds=(2,), is_swept=False, beta1=0.6),
-    Workload("skewed", 0.004, methods=(DATA_PARALLEL, ISLES, SITES, AVERAGING)),
+    Workload("skewed", 0.008, methods=(DATA_PARALLEL, ISLES, SITES)),
     Workload("adapters", 0.008, methods=(DATA_PARALLEL, ISLES, UNWHITENED)),
     Workload("lora", 0.004, num_steps=64),
     Workload("full", 5e-5, num_steps=40, seeds=(2,), is_swept=False),
@@ -188,8 +186,7 @@ def compared(workload: Workload, best: dict[str, float]) -> list[tuple[str, floa
     """List each method at its best rate. With four learners, add isles at data parallel's rate."""
     has_baseline = DATA_PARALLEL in best and workload.num_learners == 4
     unchanged = [(method, best[DATA_PARALLEL]) for method in (ISLES, SITES) if has_baseline and method in best]
-    longer = [(LONGER, best[ISLES])] if best and workload.name == "gpt-adamw-4" else []
-    return list(dict.fromkeys([*best.items(), *unchanged, *longer]))
+    return list(dict.fromkeys([*best.items(), *unchanged]))
 
 
 def steps_to_reach(loss: float, curve: Sequence[tuple[float, float]]) -> float | None:

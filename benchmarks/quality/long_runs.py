@@ -5,7 +5,7 @@
 The method is that of `speed_up.py`, and data parallel also gets the best of three rates. The two models are tiny. They
 stand in for larger ones, so they have enough layers for 16 fragments.
 
-Exits with 1 if eight workers miss their speed-up in `SPEED_UPS_MIN`, at the default length and seed.
+Exits with 1 if eight workers miss their speed-up in `SPEED_UPS_MIN`, at the default length, seed and library.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ from benchmarks.convergence.results import Results
 from benchmarks.convergence.simulator import RoundTime
 from benchmarks.measure.limits import Limit, exit_code
 from benchmarks.quality.speed_up import DEEP_RATES, IMAGES, LENGTHS, Cell, Study
+from benchmarks.quality.training import library_text
 
 FAST: Final = RoundTime(step_seconds=0.1, model_steps=1, overhead_steps=2)
 LINKS: Final = {"fast": FAST, "slow": replace(FAST, model_steps=48, overhead_steps=1)}
 """The slow link is like 40 Mbit/s for 135 M parameters. On the fast one, the overhead sets H."""
 STEPS: Final = 3200
 SEEDS: Final = [4]
+LIBRARY: Final = Path("/usr/lib/python3.11")
+"""Debian 12's libpython3.11-stdlib, which the GPT of the published runs learned."""
 SPEED_UPS_MIN: Final = {("deep-gpt", 8, "fast"): 11.1, ("deep-gpt", 8, "slow"): 4.7}
 """Workload, workers and link -> the speed-up to exceed."""
 
@@ -56,18 +59,23 @@ def limits(study: Study, workloads: Sequence[str], workers: Sequence[int]) -> It
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--images", type=Path, default=IMAGES, help="folder with Fashion-MNIST")
+    parser.add_argument("--library", type=Path, default=LIBRARY, help="the standard library that the GPT learns")
     parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
     parser.add_argument("--workloads", nargs="+", choices=DEEP_RATES, default=list(DEEP_RATES))
     parser.add_argument("--workers", type=int, nargs="+", default=[4, 8])
     parser.add_argument("--steps", type=int, default=STEPS, help="steps of each worker")
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     arguments = parser.parse_args()
+    if not arguments.library.is_dir():
+        parser.error(f"there is no folder {arguments.library}: install libpython3.11-stdlib, or pass --library")
     configure_process()
-    study = Study(None, Results.load(arguments.json, {}), arguments.seeds, arguments.json, arguments.images)
-    for line in table(study, arguments.workloads, arguments.workers, arguments.steps):
-        print(line, flush=True)
-    has_limits = (arguments.steps, arguments.seeds) == (STEPS, SEEDS)
-    return exit_code(limits(study, arguments.workloads, arguments.workers) if has_limits else ())
+    results = Results.load(arguments.json, {})
+    has_limits = (arguments.steps, arguments.seeds, arguments.library) == (STEPS, SEEDS, LIBRARY)
+    with library_text(arguments.library) as code:
+        study = Study(None, results, arguments.seeds, arguments.json, arguments.images, code=code)
+        for line in table(study, arguments.workloads, arguments.workers, arguments.steps):
+            print(line, flush=True)
+        return exit_code(limits(study, arguments.workloads, arguments.workers) if has_limits else ())
 
 
 if __name__ == "__main__":

@@ -80,13 +80,26 @@ def report(results: Results, record: Results) -> list[str]:
     return worse
 
 
-def report_data_parallel(results: Results, record: Results) -> None:
-    """Print each workload's recorded loss beside that of data parallel with the same recipe and seeds."""
-    print("\n| Workload | Data parallel | isles | Difference |\n|---" + "|--:" * 3 + "|")
+def report_reference(title: str, results: Results, record: Results) -> None:
+    """Print each workload's recorded loss beside that of a reference with the same recipe and seeds."""
+    print(f"\n| Workload | {title} | isles | Ratio | Worst seed |\n|---" + "|--:" * 4 + "|")
     for name in dict.fromkeys(run.key for run in results.runs):
-        loss = change(results.of(name), record.of(name), lambda run: run.loss)
-        own = loss.mean / (1 + loss.rise)
-        print(f"| {name} | {loss.mean:.4g} | {own:.4g} | {100 * (own / loss.mean - 1):+.1f} % |")
+        references, recorded = results.losses(name), record.losses(name)
+        reference, own = (statistics.fmean(losses[seed] for seed in references) for losses in (references, recorded))
+        worst = max(recorded[seed] / loss for seed, loss in references.items())
+        print(f"| {name} | {reference:.4g} | {own:.4g} | {own / reference:.3f} | {worst:.3f} |")
+
+
+def as_data_parallel(workload: Workload) -> Workload:
+    return replace(workload, methods=(DATA_PARALLEL,))
+
+
+def as_one_machine(workload: Workload) -> Workload:
+    """Give one machine a worker's batch, and the steps of all workers."""
+    return replace(as_data_parallel(workload), num_learners=1, num_steps=workload.num_learners * workload.num_steps)
+
+
+REFERENCES: Final = {"data-parallel": as_data_parallel, "one-machine": as_one_machine}
 
 
 def trial_of(workload: Workload) -> Trial:
@@ -121,11 +134,9 @@ def parse() -> tuple[argparse.Namespace, list[Workload]]:
     seeds = parser.add_mutually_exclusive_group()
     seeds.add_argument("--seeds", type=int, nargs="+", choices=SEEDS, default=SEEDS[:1], help="by default the first")
     seeds.add_argument("--record", action="store_true", help="train all seeds, and replace their recorded results")
-    parser.add_argument(
-        "--data-parallel", action="store_true", help="train that instead, and compare the record with it"
-    )
+    parser.add_argument("--against", choices=REFERENCES, help="train that instead, and compare the record with it")
     arguments = parser.parse_args()
-    if arguments.data_parallel and arguments.record:
+    if arguments.against and arguments.record:
         parser.error("the record holds only runs of isles")
     for part in arguments.only:
         if not any(part in one.name for one in WORKLOADS):
@@ -169,9 +180,9 @@ def compare(arguments: argparse.Namespace, workloads: Sequence[Workload], source
     if incomparable and not arguments.record:
         print("\nRun this command without your change, adding --record --json PATH. Then compare with that file.")
         return 2
-    if arguments.data_parallel:
-        results = measure([replace(one, methods=(DATA_PARALLEL,)) for one in workloads], sources, arguments.jobs)
-        report_data_parallel(results, record)
+    if arguments.against:
+        results = measure(list(map(REFERENCES[arguments.against], workloads)), sources, arguments.jobs)
+        report_reference(arguments.against.replace("-", " ").capitalize(), results, record)
         return 0
     results = measure(workloads, sources, arguments.jobs)
     compared = [run for run in results.runs if run.key not in incomparable]

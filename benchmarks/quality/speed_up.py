@@ -103,6 +103,8 @@ class Study:
     path: Path | None = None
     images: Path = IMAGES
     rate_factors: Sequence[float] = RATE_FACTORS
+    code: Path | None = None
+    """Folder of the text for `deep-gpt`. None for this Python's standard library."""
 
     def measure(self, cell: Cell) -> Figures:
         loss = self.loss(cell)
@@ -145,7 +147,7 @@ class Study:
     def _task(self, cell: Cell) -> Task:
         rate = cell.rate_factor * (RATES | DEEP_RATES)[cell.workload]
         if cell.workload == "deep-gpt":
-            return gpt_task(None, rate, "adamw", **SHAPES["deep"])
+            return gpt_task(self.code, rate, "adamw", **SHAPES["deep"])
         if cell.workload == "gpt":
             return gpt_task(self.text, rate, "adamw", layers=1, batch_size=4, **SMALL)
         if cell.workload == "lora":

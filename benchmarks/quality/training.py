@@ -7,6 +7,8 @@ import shutil
 import statistics
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -26,7 +28,6 @@ from benchmarks.quality.cases import (
     DATA_PARALLEL,
     FIXED,
     ISLES,
-    LONGER,
     NARROW,
     REPLACEMENT,
     RESTART,
@@ -52,6 +53,7 @@ from isles.proto.rules.automatic import AUTOMATIC, without_fixed
 from isles.proto.run.features import PRIVATE_SITES, STEP_SCALING, WIDE_WHITENING, merge_features
 from isles.proto.run.record import SyncSettings
 from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.trainer.data.corpus import library_paths
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
 from isles.workers.trainer.tasks.discovery import load_task
@@ -60,7 +62,6 @@ SYNC: Final = {
     ISLES: SyncSettings(),
     SITES: SyncSettings(),
     SMALL_BATCH: SyncSettings(),
-    LONGER: SyncSettings(),
     UNSCALED: SyncSettings(),
     NARROW: SyncSettings(),
     FIXED: SyncSettings(preset="decoupled"),
@@ -99,6 +100,16 @@ def gpt_task(text: Path | None, rate: float, optimizer: str, width: float = TASK
         task = load_task("gpt", settings)
         _ = task.corpus_digest  # reads the folder
     return task
+
+
+@contextmanager
+def library_text(library: Path) -> Iterator[Path]:
+    """Yield a folder with the files of a Python's standard library that the built-in GPT would learn."""
+    with tempfile.TemporaryDirectory() as folder:
+        for path in library_paths(library):
+            Path(folder, path).parent.mkdir(parents=True, exist_ok=True)
+            Path(folder, path).symlink_to(library.absolute() / path)
+        yield Path(folder)
 
 
 @cache
@@ -184,8 +195,6 @@ def make_simulator(trial: Trial, task: Task, **options: Any) -> Simulator:
 def train(trial: Trial, sources: Sources) -> Run:
     """Return the final validation loss. Bits are per trained parameter, inner step and learner."""
     begun, workload, task = time.process_time(), trial.workload, make_task(trial, sources)
-    if trial.method == LONGER:
-        workload = replace(workload, num_steps=workload.num_steps * 4 // 3)
     if trial.method == SMALL_BATCH:
         workload = replace(workload, num_steps=workload.num_steps * 4)
     sizes: dict[str, Any] = {"num_learners": workload.num_learners, "num_steps": workload.num_steps, "seed": trial.seed}

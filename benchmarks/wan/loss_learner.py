@@ -11,10 +11,10 @@ import json
 import math
 import os
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final, cast
 from unittest.mock import patch
@@ -26,7 +26,7 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_para
 
 from benchmarks.convergence.simulator import RoundTime, Simulator, shards_of
 from benchmarks.quality.cases import FIXED, ISLES
-from benchmarks.quality.training import features_of, gpt_task
+from benchmarks.quality.training import features_of, gpt_task, library_text
 from benchmarks.quality.vocabulary import Shape, VocabularyTask
 from benchmarks.wan.learner import Alone, Method
 from benchmarks.wan.loss_job import MARKS, TORCHFT, Job, Result
@@ -40,7 +40,7 @@ from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.learner.sync import costs
 from isles.workers.sampling.shards import NUM_SHARDS
-from isles.workers.trainer.data.corpus import library_paths, standard_library
+from isles.workers.trainer.data.corpus import standard_library
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.gpt import GPTTask
 
@@ -49,12 +49,7 @@ POLL_SECONDS: Final = 0.1
 
 def make_task(job: Job) -> GPTTask:
     shape = {"layers": job.layers, "heads": job.heads, "context": job.context}
-    library = Path(job.library or standard_library()).absolute()
-    with tempfile.TemporaryDirectory() as folder:
-        for path in () if job.text else library_paths(library):
-            Path(folder, path).parent.mkdir(parents=True, exist_ok=True)
-            Path(folder, path).symlink_to(library / path)
-        text = Path(job.text or folder)
+    with nullcontext(Path(job.text)) if job.text else library_text(Path(job.library or standard_library())) as text:
         if job.vocabulary:
             words = Shape(job.vocabulary, width=job.width, layers=job.layers, context=job.context)
             schedule = LearningRateSchedule(job.rate)

@@ -96,11 +96,12 @@ def test_a_loss_that_one_machine_never_reaches_counts_as_its_best_run():
 @pytest.mark.parametrize(
     ("speed_up", "flags", "code"), [(11.2, [], 0), (11.0, [], 1), (1, ["--steps=40"], 0), (1, ["--workers=4"], 0)]
 )
-def test_the_command_fails_if_eight_workers_lose_their_speed_up(monkeypatch, speed_up, flags, code):
+def test_the_command_fails_if_eight_workers_lose_their_speed_up(monkeypatch, tmp_path, speed_up, flags, code):
     from benchmarks.quality import long_runs
     from benchmarks.quality.speed_up import Figures
 
     monkeypatch.setattr("sys.argv", ["long_runs.py", *flags])
+    monkeypatch.setattr(long_runs, "LIBRARY", tmp_path)
     monkeypatch.setattr(long_runs, "configure_process", lambda: None)
     monkeypatch.setattr(long_runs.Study, "measure", lambda *_: Figures(1, speed_up, speed_up))
     monkeypatch.setattr(long_runs.Study, "best_loss", lambda *_: 1)

@@ -55,8 +55,9 @@ def test_the_command_records_compares_and_refuses_other_data(scorecard, tmp_path
     path.write_text(json.dumps(record))
     assert run() == 1
     assert "| +100.0 % |" in capsys.readouterr().out
-    assert run("--data-parallel") == 0
-    assert f"| {record['runs'][0]['loss']:.4g} |" in capsys.readouterr().out.partition("| Data parallel |")[2]
+    for reference, title in (("data-parallel", "Data parallel"), ("one-machine", "One machine")):
+        assert run(f"--against={reference}") == 0
+        assert f"| {record['runs'][0]['loss']:.4g} |" in capsys.readouterr().out.partition(f"| {title} |")[2]
     assert json.loads(path.read_text()) == record
     record["runs"][0]["settings"]["data"] = "other"
     path.write_text(json.dumps(record))
