@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, TensorDataset
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
-from benchmarks.short_runs import services
+from benchmarks.measure.services import services
 from isles import Learner
 from isles.ops.chaos import proxy
 from isles.ops.chaos.scheduler import LinkShape

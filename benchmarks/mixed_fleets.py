@@ -28,8 +28,8 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
+from benchmarks.measure.services import ISLES, services
 from benchmarks.quality.images import SIDE, ImageTask
-from benchmarks.short_runs import ISLES, services
 from isles import Budget, Learner, LearningRateSchedule
 from isles.ops.chaos.proxy import Network
 from isles.ops.chaos.scheduler import LinkShape

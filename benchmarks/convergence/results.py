@@ -1,4 +1,4 @@
-"""Store convergence results in a resumable JSON file and format them as tables.
+"""Store the results of a study in a resumable JSON file, and compare them.
 
 Comparisons are paired by seed. A run and its reference share initial parameters, data and step times, so their
 difference varies far less than either loss.
@@ -9,12 +9,10 @@ from __future__ import annotations
 import json
 import math
 import statistics
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final
-
-from benchmarks.convergence.cases import Case
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +20,7 @@ class Run:
     """One run of one row."""
 
     key: str
-    """The row's `Case.key`."""
+    """Names the row and its settings."""
     seed: int
     loss: float
     """Nats per byte on held-out text, infinite if the run diverged beyond single precision."""
@@ -122,67 +120,3 @@ class Results:
     def losses(self, key: str) -> dict[int, float]:
         """Seed -> loss."""
         return {seed: run.loss for seed, run in sorted(self.of(key).items())}
-
-
-@dataclass(frozen=True, slots=True)
-class Row:
-    """A case and its measurements."""
-
-    case: Case
-    runs: Sequence[Run]
-    """At least one, by seed."""
-    difference: Difference | None
-    """None without a reference, or without a run of it."""
-
-    def mean(self, name: str) -> float | None:
-        """Return a metric's mean over the seeds, or None if it has no values."""
-        values = [value for run in self.runs if (value := asdict(run)[name]) is not None]
-        return statistics.fmean(values) if values else None
-
-    def shown(self, name: str, form: str) -> str:
-        """Format a metric's mean."""
-        mean = self.mean(name)
-        return "" if mean is None else format(mean, form)
-
-
-def rows_of(cases: Iterable[Case], results: Results, overrides: Mapping[str, Any]) -> list[Row]:
-    """Return a row for each case that has runs, in order."""
-    cases = list(cases)
-    keys = {(case.group, case.name): case.key(overrides) for case in cases}
-    rows = []
-    for case in cases:
-        runs = [run for _, run in sorted(results.of(case.key(overrides)).items())]
-        reference = keys.get((case.group, case.reference))
-        compared = None
-        if reference is not None and case.name != case.reference:
-            compared = difference(results.losses(case.key(overrides)), results.losses(reference))
-        if runs:
-            rows.append(Row(case, runs, compared))
-    return rows
-
-
-COLUMNS: Final[Mapping[str, Callable[[Row], str]]] = {
-    "row": lambda row: row.case.name,
-    "loss": lambda row: row.shown("loss", ".3f"),
-    "each seed": lambda row: " ".join(f"{run.loss:.3f}" for run in row.runs),
-    "against its reference": lambda row: "" if row.difference is None else f"{row.difference} ({row.case.reference})",
-    "bits up": lambda row: row.shown("bits_up", ".2f"),
-    "bits down": lambda row: row.shown("bits_down", ".2f"),
-    "rounds": lambda row: row.shown("num_rounds", ".0f"),
-    "participants": lambda row: row.shown("participants", ".1f"),
-    "waited": lambda row: row.shown("waited", ".1f"),
-}
-
-
-def table(rows: Sequence[Row]) -> str:
-    """Format the rows as Markdown, with one table per group."""
-    return "\n\n".join(
-        _table(group, [row for row in rows if row.case.group == group])
-        for group in dict.fromkeys(row.case.group for row in rows)
-    )
-
-
-def _table(group: str, rows: Iterable[Row]) -> str:
-    lines = [f"**{group}**", "", f"| {' | '.join(COLUMNS)} |", f"|{'---|' * len(COLUMNS)}"]
-    lines += [f"| {' | '.join(show(row) for show in COLUMNS.values())} |" for row in rows]
-    return "\n".join(lines)

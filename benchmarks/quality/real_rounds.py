@@ -26,9 +26,9 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
+from benchmarks.measure.services import ISLES, services
 from benchmarks.quality.images import PerceptronTask
 from benchmarks.quality.training import data_parallel
-from benchmarks.short_runs import ISLES, services
 from isles.proto.rules.automatic import WHITENED
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner

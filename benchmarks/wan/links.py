@@ -21,7 +21,6 @@ import sys
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
-from pathlib import Path
 from typing import Final, Self
 
 MTU_BYTES: Final = 9000
@@ -37,7 +36,6 @@ NETWORK: Final = "10.78.0"
 DEVICE: Final = "link0"
 """Device name in each site's namespace."""
 TUN_DEVICE: Final = "/dev/net/tun"
-CONGESTION: Final = "/proc/sys/net/ipv4/tcp_congestion_control"
 _SET_INTERFACE: Final = 0x400454CA
 _IS_TUN, _NO_PREFIX = 0x1, 0x1000
 _TCP: Final = 6
@@ -248,9 +246,7 @@ def _ip(*arguments: str) -> None:
 class Sites:
     """Context manager that creates and removes the sites."""
 
-    def __init__(self, num_sites: int, congestion: str = "") -> None:
-        """Configure the sites. `congestion` names a TCP congestion control, such as cubic; empty uses the host's."""
-        self.congestion = congestion
+    def __init__(self, num_sites: int) -> None:
         self.namespaces = [f"isles-wan-{os.getpid()}-{site}" for site in range(num_sites)]
         self._router: subprocess.Popen[str] | None = None
 
@@ -259,11 +255,8 @@ class Sites:
             for namespace in self.namespaces:
                 _ip("netns", "add", namespace)
                 _ip("-n", namespace, "link", "set", "lo", "up")
-                if self.congestion:
-                    _ip("netns", "exec", namespace, "sh", "-c", f"echo {self.congestion} > {CONGESTION}")
-            program = str(Path(__file__).with_name("run.py"))
             self._router = subprocess.Popen(
-                [sys.executable, "-P", program, "--role", "link", "--namespaces", *self.namespaces],
+                [sys.executable, "-P", __file__, *self.namespaces],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -323,3 +316,7 @@ class Sites:
                 router.stdout.close()
         for namespace in self.namespaces:
             subprocess.run(["ip", "netns", "del", namespace], capture_output=True, check=False)
+
+
+if __name__ == "__main__":
+    route(sys.argv[1:])

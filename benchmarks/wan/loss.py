@@ -19,7 +19,7 @@ is the time that one machine with the same optimizer needs for the row's final l
 
 Allow about eight hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if
 a run failed, or if the full size misses a limit of `loss_report.py`. Training requires Linux and root, and for torchft
-the environment of `benchmarks/peers/README.md`. `--json benchmarks/wan/wan.json --minutes 0` shows the published runs.
+an environment with the extra `bench`. `--json benchmarks/wan/wan.json --minutes 0` shows the published runs.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def main() -> int:
         return 0 if arguments.short else 2
     names = [name for name, kind in ROWS.items() if not arguments.only or {name, kind.group} & {*arguments.only}]
     if not find_spec("torchft"):
-        print("torchft is not installed, so its rows do not run: see benchmarks/peers/README.md")
+        print("torchft is not installed, so its rows do not run: see benchmarks/wan/README.md")
         names = [name for name in names if ROWS[name].group != "peers"]
     runs = Runs(arguments.base, arguments.json)
     if arguments.forget_isles:

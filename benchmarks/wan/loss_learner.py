@@ -28,9 +28,9 @@ from benchmarks.convergence.simulator import RoundTime, Simulator, shards_of
 from benchmarks.quality.cases import FIXED, ISLES
 from benchmarks.quality.training import features_of, gpt_task, library_text
 from benchmarks.quality.vocabulary import Shape, VocabularyTask
-from benchmarks.wan.learner import Alone, Method
 from benchmarks.wan.loss_job import MARKS, TORCHFT, Job, Result
-from benchmarks.wan.run import BROKER
+from benchmarks.wan.method import Alone, Method
+from benchmarks.wan.services import BROKER
 from benchmarks.wan.streaming import StreamingDiLoCo
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.rules.automatic import CODECS

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from benchmarks.wan.links import Shape, Sites
 from benchmarks.wan.loss_job import Job, Result, RunError
-from benchmarks.wan.run import BROKER, read_answer, services
+from benchmarks.wan.services import BROKER, read_answer, services
 from isles.ops.planning.capacity.settings import DAY_SECONDS
 from isles.ops.processes.child_process import THREAD_VARIABLES, child_environment, isles_command
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 from benchmarks.wan.links import LinkTraffic, Sites, address
 from benchmarks.wan.loss_sites import MTU_BYTES
 from benchmarks.wan.rounds_cases import Case, worker_name
-from benchmarks.wan.run import BROKER, START_SECONDS, read_answer
+from benchmarks.wan.services import BROKER, START_SECONDS, read_answer
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.processes.child_process import THREAD_VARIABLES, child_environment
 

@@ -17,7 +17,7 @@ from torch import nn
 from benchmarks.wan.rounds_cases import Case, worker_name
 from benchmarks.wan.rounds_sites import RELAY
 from benchmarks.wan.rounds_taps import Trace
-from benchmarks.wan.run import BROKER
+from benchmarks.wan.services import BROKER
 from isles.proto.client.route import Route
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner

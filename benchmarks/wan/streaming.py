@@ -12,13 +12,53 @@ from torch import Tensor, nn
 from torch.distributed import TCPStore  # type: ignore[attr-defined] # torch exports it without saying so
 from torch.nn.utils import parameters_to_vector
 
-from benchmarks.peers.with_torchft import make_lighthouse, make_manager
-from benchmarks.wan.learner import GLOO_SECONDS, PORT, Alone
 from benchmarks.wan.links import DEVICE, address
 from benchmarks.wan.loss_job import Job, Streaming
+from benchmarks.wan.method import Alone
 
+PORT: Final = 7799
+"""Port of the lighthouse at the first site."""
+GLOO_SECONDS: Final = 600.0
+JOIN_TIMEOUT_MS: Final = 60_000
+QUORUM_TICK_MS: Final = 100
+"""These two are the defaults of the lighthouse's command line."""
 HEARTBEAT_SECONDS: Final = 1.0
 """The default of ten heartbeats a second would take a part of so slow a link."""
+
+
+def make_lighthouse(host: str, num_replicas: int) -> Any:
+    """Start a lighthouse in threads of this process."""
+    from torchft.coordination import LighthouseServer
+
+    return LighthouseServer(
+        bind=f"{host}:{PORT}",
+        min_replicas=num_replicas,
+        join_timeout_ms=JOIN_TIMEOUT_MS,
+        quorum_tick_ms=QUORUM_TICK_MS,
+        heartbeat_timeout_ms=1000 * int(GLOO_SECONDS),
+    )
+
+
+def make_manager(model: nn.Module, optimizer: torch.optim.Optimizer, store: Any, **options: Any) -> Any:
+    """Create a manager for a replica of one rank, on the host of its `TCPStore`. `options` go to the constructor."""
+    from torchft import Manager, ProcessGroupGloo
+
+    def load(state: dict[str, Any]) -> None:
+        model.load_state_dict(state["model"])
+        optimizer.load_state_dict(state["optimizer"])
+
+    return Manager(
+        pg=ProcessGroupGloo(timeout=timedelta(seconds=GLOO_SECONDS)),
+        load_state_dict=load,
+        state_dict=lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
+        use_async_quorum=False,  # the wrapper asks for it
+        rank=0,
+        world_size=1,
+        store_addr=store.host,
+        store_port=store.port,
+        hostname=store.host,
+        **options,
+    )
 
 
 class StreamingDiLoCo(Alone):
@@ -32,13 +72,12 @@ class StreamingDiLoCo(Alone):
         setting, host = Streaming.parse(job.method), address(site)
         self._model, self._stack = model, ExitStack()
         if site == 0:
-            self._stack.callback(make_lighthouse(f"{host}:{PORT}", job.learners, 1000 * int(GLOO_SECONDS)).shutdown)
+            self._stack.callback(make_lighthouse(host, job.learners).shutdown)
         self._store = TCPStore(host, 0, is_master=True, wait_for_workers=False)
         self._manager = make_manager(
             model,
             optimizer,
             self._store,
-            gloo_seconds=GLOO_SECONDS,
             lighthouse_addr=f"http://{address(0)}:{PORT}",
             replica_id=f"l{site}",
             min_replica_size=job.learners,

@@ -1,28 +1,17 @@
-"""The convergence benchmark: its statistics, and resuming from saved results."""
+"""The saved results of the studies on the virtual clock, and its fleet of models."""
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from support.wait import WAIT_SECONDS
-
 ROOT = Path(__file__).resolve().parents[2]
-PROGRAM = ROOT / "benchmarks" / "convergence" / "run.py"
 
 
 @pytest.fixture(autouse=True)
 def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(ROOT))
-
-
-def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-P", str(PROGRAM), "--short", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS, cwd=ROOT)
 
 
 def test_difference_averages_over_common_seeds() -> None:
@@ -59,14 +48,6 @@ def test_results_of_another_size_are_refused(tmp_path: Path) -> None:
     Results({"num_learners": 2}).save(tmp_path / "runs.json")
     with pytest.raises(SystemExit, match="name another file or equal sizes"):
         Results.load(tmp_path / "runs.json", {"num_learners": 8})
-
-
-def test_cases_have_unique_names_and_valid_references() -> None:
-    from benchmarks.convergence.cases import CASES
-
-    names = [(case.group, case.name) for case in CASES]
-    assert len(set(names)) == len(names)
-    assert {(case.group, case.reference) for case in CASES if case.reference} <= set(names)
 
 
 def test_batched_gradients_match_per_learner_gradients() -> None:
@@ -115,16 +96,3 @@ def test_a_striped_parameter_trains_like_a_whole_one() -> None:
             fleet.step(0, optimizer)
         found.append(fleet.models[0].state_dict())
     torch.testing.assert_close(*found)
-
-
-@pytest.mark.soak
-def test_saved_runs_are_skipped(tmp_path: Path) -> None:
-    file = tmp_path / "runs.json"
-    first = run("--json", str(file), "--only", "one dies and returns, mean")
-    assert first.returncode == 0, first.stderr
-    assert first.stdout.count("CPU seconds") == 2
-    assert len(json.loads(file.read_text(encoding="utf-8"))["runs"]) == 2
-    again = run("--json", str(file), "--only", "one dies and returns, mean")
-    assert again.returncode == 0, again.stderr
-    assert "CPU seconds" not in again.stdout
-    assert "one dies and returns, mean | " in again.stdout

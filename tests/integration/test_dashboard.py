@@ -282,12 +282,6 @@ def test_the_alert_rules_pass_their_tests():
     assert set(tested) == set(re.findall(r"alert: (\w+)", (MONITORING / "alerts.yml").read_text()))
 
 
-def test_the_benchmark_runs_at_a_small_size():
-    flags = ("--learners=2", "--viewers=2", "--seconds=1", "--repeats=1")
-    output = subprocess.check_output([sys.executable, "-P", ROOT / "benchmarks" / "dashboard.py", *flags], text=True)
-    assert re.search(r"dead worker visible +\d.*\nbroker +\d", output, re.DOTALL)
-
-
 def test_the_poll_does_not_grow_with_vanished_learners():
     command = sys.executable, "-P", ROOT / "benchmarks" / "vanished_learners.py"
     output = subprocess.check_output([*command, "--vanished=300", "--rounds=1", "--pairs=1"], text=True)

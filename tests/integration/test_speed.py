@@ -18,15 +18,10 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.parametrize(
     ("program", "row"),
     [
-        ("whitening.py", "| 512 x 128 |"),
         ("broker.py", "64 MiB and 8 MiB for each open upload"),
         ("full_windows.py", "limit: 2048 MiB; kept"),
         ("failover.py", "embedded MB/s"),
         ("learner_memory.py", "hybrid"),
-        ("wan/run.py", "Mbit/s"),
-        ("wan/packet_loss.py", "1 % lost"),
-        ("regions/run.py", "heartbeat"),
-        ("goodput.py", "relative goodput"),
     ],
 )
 def test_a_short_run_prints_its_table(program: str, row: str) -> None:

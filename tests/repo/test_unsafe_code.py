@@ -46,8 +46,6 @@ SAVE_TURNS = {("tests/integration/learner/test_script_saves.py", "torch.save")}
 """The only other exception: a script's own call waits for its turn. Nothing is loaded."""
 
 NAMES_BY_VALUE = {
-    "benchmarks/hospitals/with_isles.py": "its table of modules to preload",
-    "benchmarks/libraries/run.py": "the modules of its own cases",
     "benchmarks/quality/adapters.py": "the attributes of the task that it wraps",
     "benchmarks/quality/momentum.py": "the attributes of the task that it wraps",
     "benchmarks/scale/learners.py": "columns of its own table",

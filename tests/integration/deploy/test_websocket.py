@@ -6,7 +6,6 @@ import select
 import socket
 import socketserver
 import ssl
-import sys
 import threading
 from contextlib import ExitStack, closing, suppress
 
@@ -251,8 +250,3 @@ def test_a_relay_serves_and_uses_websocket_ports(start, tmp_path):
         process.terminate()
         events = [json.loads(line)["event"] for line in process.finish().splitlines()]
         assert "websocket.started" in events
-
-
-def test_the_benchmark_runs(start, deploy):
-    output = start(sys.executable, "-P", deploy.parent / "benchmarks/websocket_port.py", "--short").finish()
-    assert "target: 0.7" in output

@@ -36,12 +36,15 @@ EXACT_DTYPES: Final = ("float32", "float64")
 """In other types, rounding takes the decay from large weights and from those with small updates, but not from all."""
 ROUNDED_MARGIN: Final = 1.5
 """Their decay is thinned by this further factor, since a loss suffers more from too much of it: rounding holds large
-weights such as a norm's, which would make up for it. Chosen on `benchmarks/quality/weight_decay.py`.
+weights such as a norm's, which would make up for it. Chosen on one run of a residual MLP in bfloat16.
 """
 CHECK_STEPS: Final = 64
 """Steps between two looks for an optimizer whose steps pass the hooks by."""
 HARMFUL_DECAY: Final = 0.1
-"""Sum of rate x decay over one worker's steps, above which a multiplied decay costs loss: see `benchmarks/quality`."""
+"""Sum of rate x decay over one worker's steps, above which a multiplied decay costs loss.
+
+A tiny GPT lost 0.5 % at 0.07, and 1.8 % at 0.2.
+"""
 
 PLAIN_MEAN: Final = 'begin a new run with sync=SyncSettings(merge_rule="mean", outer_learning_rate=1, outer_momentum=0)'
 
