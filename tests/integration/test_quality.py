@@ -309,7 +309,7 @@ def test_with_very_slow_rounds_four_workers_are_worth_two_machines_only_by_waiti
 @pytest.mark.timeout(1800)
 def test_the_mlp_keeps_its_speed_ups_in_the_published_table():
     table = run("quality/speed_up.py", f"--text={__file__}", "--workloads=mlp", "--workers=8")  # it reads no text
-    for steps, measured in {100: (1.5, 1.3, 1.4, 0.3), 400: (7.4, 7.2, 1.5, 1.5)}.items():
+    for steps, measured in {100: (2.8, 2.6, 3.6, 0.8), 400: (15.5, 15.2, 2.0, 1.9)}.items():
         found = map(float, cells(table, f"{steps} | 8")[3:])
         assert all(one >= 0.85 * figure for one, figure in zip(found, measured, strict=True)), table
 

@@ -26,12 +26,12 @@ class Range(NamedTuple):
 
 SHORT_RUNS: Final[Mapping[int, Mapping[int, Mapping[int, tuple[float, float]]]]] = {
     100: {
-        1: {2: (0.96, 1.97), 4: (1.40, 3.05), 8: (1.63, 4.19)},
-        32: {2: (0.95, 1.66), 4: (1.17, 2.32), 8: (1.51, 3.77)},
+        1: {2: (1.31, 2.01), 4: (1.44, 2.78), 8: (1.41, 4.02)},
+        32: {2: (1.19, 1.84), 4: (1.81, 2.47), 8: (2.63, 4.36)},
     },
     400: {
-        1: {2: (1.97, 2.62), 4: (2.77, 4.77), 8: (4.15, 8.04)},
-        32: {2: (1.07, 1.53), 4: (1.48, 2.10), 8: (1.78, 2.61)},
+        1: {2: (2.02, 3.76), 4: (3.02, 9.95), 8: (4.45, 15.5)},
+        32: {2: (1.13, 1.64), 4: (1.47, 2.11), 8: (1.89, 2.54)},
     },
 }
 """A worker's steps -> the steps in a round's time -> workers -> the lowest and highest worth of four workloads."""
@@ -51,7 +51,10 @@ WORKERS_MAX: Final = 8
 
 
 def worth(num_workers: float, num_steps: float, round_steps: float) -> Range:
-    """Return the range of the worth, scaled down to at most the number of workers.
+    """Return the range of the worth.
+
+    A measured range that exceeds the number of workers ends at that number. It then begins no higher than the share
+    of it that real workers kept against a tuned machine.
 
     Args:
         num_workers: The fleet's summed speed, as a multiple of its fastest worker's.
@@ -72,7 +75,10 @@ def _without_vocabulary(num_workers: float, round_steps: float) -> dict[int, Ran
     long_runs = {steps: {count: (tuned * one, one) for count, one in row.items()} for steps, row in LONG_RUNS.items()}
 
     def of_workers(row: Mapping[int, tuple[float, float]]) -> Range:
-        capped = {count: Range(low, high).times(min(1.0, count / high)) for count, (low, high) in row.items()}
+        capped = {
+            count: Range(low, high) if high <= count else Range(min(low, tuned * count), count)
+            for count, (low, high) in row.items()
+        }
         low, high = _interpolate({1: Range(1.0, 1.0), **capped}, num_workers)
         return Range(low, high * math.sqrt(max(1.0, num_workers / WORKERS_MAX)))
 
