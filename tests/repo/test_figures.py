@@ -166,14 +166,18 @@ def test_the_claims_about_the_scorecard_follow_from_its_record():
     assert not absent(
         QUALITY,
         f"on {len(loss)} workloads",
-        f"{loss['slow-link-small-batch']:.2g} with small batches and {loss['slow-link-regression']:.2g} with large",
         f"`added-workers` ends {percent(loss['added-workers'] / loss['replaced-workers'] - 1)} above",
-        f"| {loss['quick-regression']:.3g} |",
+        f"| {loss['slow-link-small-batch']:.3g} |",
+        f"| {loss['few-rounds-low-rate']:.3f} |",
     )
-    baseline = float(re.search(r"where data parallel has ([\d.]+\d)", read(QUALITY))[1])
-    stated = re.search(r"up to ([\d.]+) times data parallel's error", plain(read(MANUAL)))[1]
-    worst = max(loss["slow-link-regression"], loss["slow-link-small-batch"])
-    assert float(stated) == pytest.approx(worst / baseline, rel=0.05)  # both have two digits
+
+    def worst_ratio(name):
+        """Return the worst seed's loss over the mean reference, which only the page has."""
+        reference = re.search(rf"\| `{name}` \| \d+ \| [\w ]+ \| ([\d.]+) ", read(QUALITY))[1]
+        return max(run["loss"] for run in runs if run["key"] == name) / float(reference)
+
+    assert f"[{worst_ratio('slow-link-small-batch'):.1f} times]({QUALITY}#" in read(README)
+    assert f"[{percent(worst_ratio('few-rounds-low-rate') - 1)}]({QUALITY}#" in read(README)
 
 
 def test_the_readmes_worst_long_run_follows_from_its_record():

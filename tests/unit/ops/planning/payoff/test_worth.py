@@ -19,6 +19,11 @@ def test_workers_are_never_worth_more_than_their_number(count):
         assert 0.9 < low <= high <= count + 1e-9
 
 
+def test_one_workload_far_above_the_number_of_workers_does_not_sink_the_lower_end():
+    assert SHORT_RUNS[400][1][4][1] > 8
+    assert worth(4, 400, 1) == pytest.approx((4 * TUNED_WORTH / LONG_RUNS[48][4], 4))
+
+
 @pytest.mark.long
 def test_the_tables_are_those_of_the_committed_results(monkeypatch):
     monkeypatch.syspath_prepend(str(ROOT))
