@@ -50,7 +50,7 @@ GPT: Final = SHAPES["tiny"]
 MODEL_SEED: Final = 4
 """All runs start from the same weights, so that they can share the runs of one worker."""
 FLEETS: Final = range(2000, 2024)
-SPEED_UPS: Final = {"gpt": (2.15, 0.86), "mlp": (1.07, 0.44)}
+SPEED_UPS: Final = {"gpt": (2.15, 0.86), "mlp": (1.11, 0.44)}
 """Workload -> the published median and worst speed-up of `FLEETS`."""
 SPEED_UP_SHARE: Final = 0.85
 """The part of a published speed-up that a repeat must reach. Rounding alone moves one by about 6 %."""

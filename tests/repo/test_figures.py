@@ -3,7 +3,6 @@
 import json
 import re
 from argparse import Namespace
-from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from statistics import fmean, median_low
@@ -209,60 +208,30 @@ def test_the_tables_of_long_and_short_runs_are_the_commands_output(record, monke
     lines = speed_up.table(study, Namespace(**sizes, slow="outer", step_seconds=0.04, min_rounds=None))
     assert "\n".join(lines) + "\n\n" in read(MANUAL)
 
-
-def test_the_costs_of_skewed_labels_muon_and_lora_follow_from_the_sweep(record):
-    from benchmarks.convergence.results import difference
-    from benchmarks.quality.cases import DATA_PARALLEL, ISLES, SITES, WORKLOADS, Trial, sweep
-
-    results = record("sweep")
-
-    def gaps(name, method):
-        """Return the percent above data parallel, at the method's best rate and at data parallel's."""
-        [workload] = (one for one in WORKLOADS if one.name == name)
-        _, best = sweep(workload, results)
-        losses = results.losses(Trial(workload, DATA_PARALLEL, best[DATA_PARALLEL]).key)
-        baseline = {seed: losses[seed] for seed in workload.seeds}
-        trials = (Trial(workload, method, best[one]) for one in (method, DATA_PARALLEL))
-        return [difference(results.losses(trial.key), baseline).percent for trial in trials]
-
-    skewed, weighted, muon = gaps("skewed-adamw-4", ISLES), gaps("skewed-adamw-4", SITES), gaps("gpt-muon-4", ISLES)
-    fine_tunes = [gaps(f"{data}-adamw-4", ISLES) for data in ("lora", "adapters")]
-    published = (skewed, weighted, muon, *fine_tunes)
-    assert not absent(QUALITY, *(f"| {own:+.1f} % | {same:+.1f} % |" for own, same in published))
-    assert not absent(MANUAL, f"Fine-tunes end at most {max(map(max, fine_tunes)):.1f} % higher")
-    assert not absent_figures(README, f"{skewed[1]:.0f} %")
-    assert not absent(MANUAL, f"cut that to {weighted[1]:.0f} %, and a lower rate to {skewed[0]:.0f} %")
+    slow_rounds = speed_up.round_time(32.0)
+    cells = (speed_up.Cell(name, count, 100, slow_rounds) for name, count in product(speed_up.RATES, (2, 4, 8)))
+    assert f"[{min(study.measure(cell).speed_up for cell in cells):.2f}]({MANUAL}#short-runs)" in read(README)
 
 
 def test_the_comparison_with_data_parallel_follows_from_its_record(record):
-    from benchmarks.quality.cases import ALONE, DATA_PARALLEL, FOR_CHOOSING, ISLES, WORKLOADS, Trial
-    from benchmarks.quality.run import rows
+    from benchmarks.quality.cases import DATA_PARALLEL, WORKLOADS, Trial
 
-    results, expected = record("no_sweep"), []
-    for workload in (replace(one, is_swept=False) for one in WORKLOADS if one not in ALONE):
-        cells = {row[1]: row for row in (line.split(" | ") for line in rows(workload, results))}
-        if cells:
-            _, _, rate, seeds, _, gap, traffic, *_ = cells[ISLES]
-            is_tuned = workload.name in (one.name for one in FOR_CHOOSING)
-            losses = (results.losses(Trial(workload, one, workload.rate).key) for one in (DATA_PARALLEL, ISLES))
-            parallel, ours = (fmean(one.values()) for one in losses)
+    results, expected, worst = record("no_sweep"), [], 0.0
+    for workload in WORKLOADS:
+        parallel = results.losses(Trial(workload, DATA_PARALLEL, workload.rate).key)
+        for method in workload.methods[1:] if parallel else ():
+            runs = results.of(Trial(workload, method, workload.rate).key).values()
+            gaps = [100 * (run.loss / parallel[run.seed] - 1) for run in runs]
+            assert len(gaps) == 3
+            worst = max(worst, *gaps)
             expected.append(
-                f"| {workload.num_learners} | {'Yes' if is_tuned else 'No'} | {rate} | {seeds} "
-                f"| {parallel:.3f} | {ours:.3f} | {float(gap.split()[0]):+.1f} % | {traffic} |"
+                f"| {workload.rate} | {fmean(parallel.values()):.3f} | {fmean(run.loss for run in runs):.3f} "
+                f"| {fmean(gaps):+.1f} % | {max(gaps):+.1f} % "
+                f"| 1/{64 / fmean(run.bits_up + run.bits_down for run in runs):.0f} |"
             )
-    assert len(expected) == 13
+    assert len(expected) == 5
     assert not absent(MANUAL, *expected)
-
-
-def test_the_worth_of_many_learners_follows_from_its_record(record):
-    from benchmarks.quality.cases import WORKLOADS
-    from benchmarks.quality.run import worths
-
-    worth = dict(re.findall(r"(.+): worth ([\d.]+)", "\n".join(worths(WORKLOADS, record("no_sweep")))))
-    for method, beta1 in product(("data parallel", "isles"), ("", "0.6")):
-        names = (f"code-adamw-{count}{beta1 and f'-beta{beta1}'}, {method}" for count in (16, 32))
-        cells = " | ".join(worth.get(name, "over 20") for name in names)
-        assert f"| {method}{beta1 and f', beta1 {beta1}'} | {cells} |" in read(QUALITY).lower()
+    assert f"[{worst:.0f} %]({MANUAL}#against-data-parallel)" in read(README)
 
 
 def test_each_linked_cost_in_the_readme_stands_in_the_section_that_it_links():
