@@ -61,7 +61,7 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(
     release()
     output += process.communicate(timeout=3 * WAIT_SECONDS)[0]
     assert output.count("LoRA trains") == 1
-    for part in ("loading libraries", "for each of 2 workers", "a LoRA adapter of", "--merge"):
+    for part in ("starting: ", "for each of 2 workers", "a LoRA adapter of", "--merge"):
         assert part in output, part
     assert f"up --run-dir {small_run.run_dir} --epochs 4\n" in output
     for worker in ("us-0", "us-1"):  # the one that loses the race to start the run may adopt another batch size
