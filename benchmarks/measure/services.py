@@ -1,7 +1,5 @@
 """Run a broker and an outer over loopback."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

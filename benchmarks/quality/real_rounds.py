@@ -27,6 +27,7 @@ from benchmarks.measure.host import announce
 from benchmarks.measure.services import ISLES, services
 from benchmarks.quality.images import PerceptronTask
 from benchmarks.quality.training import data_parallel
+from isles import Learner
 from isles.proto.rules.automatic import WHITENED
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule

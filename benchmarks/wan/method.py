@@ -1,7 +1,5 @@
 """The hooks by which a synchronisation method joins the training loop of `loss_learner.py`."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

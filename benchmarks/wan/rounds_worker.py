@@ -16,6 +16,7 @@ from benchmarks.wan.rounds_cases import Case, worker_name
 from benchmarks.wan.rounds_sites import RELAY
 from benchmarks.wan.rounds_taps import Trace
 from benchmarks.wan.services import BROKER
+from isles import Learner
 from isles.proto.client.route import Route
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.sync import costs

@@ -1,7 +1,5 @@
 """Run a broker and an outer at the first of the emulated sites, and read the workers' answers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
