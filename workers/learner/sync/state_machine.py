@@ -100,8 +100,7 @@ class SyncStateMachine:
         self.sync: Final = sync
         self.learner: Final = learner
         self.incarnation: Final = incarnation
-        self.num_steps = num_steps
-        """Inner steps taken, including those restored from a checkpoint."""
+        self._num_steps = num_steps
         self._interval = SyncInterval(sync, is_automatic=is_automatic)
         self.rounds: Final = RoundWait(sync.num_fragments)
         self._outage = OutageWait()
@@ -110,10 +109,8 @@ class SyncStateMachine:
         """The contribution whose PayloadEncoded the next fragment of a joint submission waits for."""
         self._now = 0.0
         self._cursor: dict[int, int] = dict(cursor or {})
-        self.is_draining = False
-        """Whether all unmerged work is submitted without waiting for the sync interval."""
-        self.is_stopped = False
-        """Whether Stop was issued. Later events are ignored."""
+        self._is_draining = False
+        self._is_stopped = False
         self._is_holding_back = False
         """Whether contributions are paused for a checkpoint."""
         self._anchor_versions = anchor_versions
@@ -145,6 +142,11 @@ class SyncStateMachine:
     # ---------------------------------------------------------------------------------------------------------- queries
 
     @property
+    def num_steps(self) -> int:
+        """Inner steps taken, including those restored from a checkpoint."""
+        return self._num_steps
+
+    @property
     def interval_steps(self) -> int:
         """This learner's sync interval H. With dynamic intervals it follows the learner's speed."""
         return self._interval.steps
@@ -158,6 +160,16 @@ class SyncStateMachine:
     def cursor(self) -> Mapping[int, int]:
         """Data shard -> items consumed, as a read-only view."""
         return MappingProxyType(self._cursor)
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether all unmerged work is submitted without waiting for the sync interval."""
+        return self._is_draining
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether Stop was issued. Later events are ignored."""
+        return self._is_stopped
 
     @property
     def fragments(self) -> tuple[FragmentSyncState, ...]:
@@ -219,7 +231,7 @@ class SyncStateMachine:
 
     def count_step(self, step: StepReport) -> bool:
         """Count an inner step. If the result is False, the caller must send Boundary."""
-        self.num_steps += 1
+        self._num_steps += 1
         self._tokens_counted += step.tokens
         self._uncounted.note(step)
         if step.cursor:
@@ -229,7 +241,7 @@ class SyncStateMachine:
 
     def resume(self) -> None:
         """Cancel a drain: contributions follow the sync interval again."""
-        self.is_draining = False
+        self._is_draining = False
 
     @property
     def has_reached_outage_limit(self) -> bool:
@@ -252,7 +264,7 @@ class SyncStateMachine:
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
         """Handle one event and return the instructions to execute, in order. `now` is in seconds."""
-        if self.is_stopped:
+        if self._is_stopped:
             return []
         self._now = now
         if isinstance(event, StepReport):
@@ -272,7 +284,7 @@ class SyncStateMachine:
                 self._interval.limit(0 if event.is_first else steps)
                 return []
             case DrainRequested():
-                self.is_draining, self._is_exact_drain = True, event.is_exact
+                self._is_draining, self._is_exact_drain = True, event.is_exact
                 return []
             case PayloadEncoded():
                 return self._handle_encoded(event)
@@ -304,7 +316,7 @@ class SyncStateMachine:
     def _handle_answer(self, answer: Answer) -> list[Instruction]:
         """Handle the reply to an offer. After MERGED, the contribution stays open until its version is applied."""
         if isinstance(answer, Fenced):
-            self.is_stopped = True
+            self._is_stopped = True
             return [stop_before_newer_incarnation(self.learner)]
         state = self._opened(answer.id)
         if state is None:
@@ -345,7 +357,7 @@ class SyncStateMachine:
             head = heads.get(state.fragment, 0)
             newest = max(state.base or 0, self._anchor_versions.get(state.fragment, 0))
             if newest > head:
-                self.is_stopped = True
+                self._is_stopped = True
                 return [stop_before_older_store(self.learner, state.fragment, newest, head)]
             instructions += self._restart(state, rows.get(state.fragment))
         for shard, position in ((shard, row.cursor[shard]) for row in welcome.rows for shard in row.cursor):
@@ -395,17 +407,17 @@ class SyncStateMachine:
     @property
     def _is_ahead(self) -> bool:
         """Whether the allowed steps are used up. A drain or a rollback does not wait here."""
-        if self.is_draining or self._is_rolling_back:
+        if self._is_draining or self._is_rolling_back:
             return False
         return self._is_lead_spent or self._outage.is_waiting
 
     @property
     def _is_lead_spent(self) -> bool:
-        return self.rounds.steps_left(self._trained, self.num_steps) <= 0
+        return self.rounds.steps_left(self._trained, self._num_steps) <= 0
 
     @property
     def _waits_first(self) -> bool:
-        return self.rounds.waits_first and self.rounds.is_limited(self._trained) and not self.is_draining
+        return self.rounds.waits_first and self.rounds.is_limited(self._trained) and not self._is_draining
 
     def _owes_step(self, state: FragmentSyncState) -> bool:
         """Return whether a round asks for work that only another step gives. Its quorum may depend on that work."""
@@ -413,7 +425,7 @@ class SyncStateMachine:
         if self._waits_first and not needs_others:
             return False  # the round waits for a whole interval, and can end without it
         # An outage may have lost the request, or the contribution that answered it.
-        may_be_requested = needs_others and self._outage.has_spare_step(self.num_steps, len(self._trained))
+        may_be_requested = needs_others and self._outage.has_spare_step(self._num_steps, len(self._trained))
         is_requested = may_be_requested or self._pending[state.fragment].sync_request is not None
         return is_requested and state.can_contribute and not self._has_work(state)
 
@@ -441,7 +453,7 @@ class SyncStateMachine:
             self._needs_order = False
             stagger(self._states, self.sync.num_fragments, self._interval.steps)
         if self._outage.steps_max is not None:
-            self._outage.review(self._trained, self.num_steps, self._now, self.rounds.bound_seconds)
+            self._outage.review(self._trained, self._num_steps, self._now, self.rounds.bound_seconds)
         instructions += self._contribute()
         self._num_quiet = self._count_quiet()
         return instructions
@@ -454,11 +466,11 @@ class SyncStateMachine:
                 return 0
             if state.can_contribute:
                 longest = max(longest, state.clock)
-        until_wait = min(wait.steps_left(self._trained, self.num_steps) for wait in (self.rounds, self._outage))
+        until_wait = min(wait.steps_left(self._trained, self._num_steps) for wait in (self.rounds, self._outage))
         clocks = [state.clock for state in self._trained]
         until_turn = steps_until_turn(clocks, self._interval.steps, is_automatic=self._interval.is_automatic)
         remaining = min(self._interval.steps - longest, until_turn, until_wait)
-        return 0 if self.is_draining or self._waits_first else max(0, int(remaining) - 1)
+        return 0 if self._is_draining or self._waits_first else max(0, int(remaining) - 1)
 
     def _process_pending(self, state: FragmentSyncState) -> list[Instruction]:
         """Process a fragment's pending events at a boundary."""
@@ -512,7 +524,7 @@ class SyncStateMachine:
         """Adopt the head. An earlier incarnation's pending contribution becomes open, with nothing to subtract."""
         row = arrival.row
         if row is not None and is_pending(row, arrival.version):
-            state.open = OpenContribution(row.id, has_payload=False, taken_at=self.num_steps)
+            state.open = OpenContribution(row.id, has_payload=False, taken_at=self._num_steps)
         else:
             state.last = None if row is None else row.id
         self._pending[state.fragment].arrived = None
@@ -541,7 +553,7 @@ class SyncStateMachine:
         if reason == UNUSED_REASON:
             logs = []
             if self._unused_at is None:
-                logs, self._unused_at = [log_unused(self.learner)], self.num_steps
+                logs, self._unused_at = [log_unused(self.learner)], self._num_steps
         if state.open is not None:
             state.open = replace(state.open, tokens=0, steps=0, seconds=0.0, has_payload=False, decay=())
         state.forget_work()
@@ -566,7 +578,7 @@ class SyncStateMachine:
         # Wait for the first WELCOME: it drops open contributions that the broker has not recorded.
         if not self._is_joined:
             return []
-        if self._is_holding_back and not self.is_draining:
+        if self._is_holding_back and not self._is_draining:
             return []
         if self._waits_first:
             return self._contribute_jointly()
@@ -613,10 +625,10 @@ class SyncStateMachine:
     def _has_work(self, state: FragmentSyncState) -> bool:
         if self._pending[state.fragment].is_zero:
             return False
-        return state.tokens > 0 or (self.is_draining and self._is_exact_drain)
+        return state.tokens > 0 or (self._is_draining and self._is_exact_drain)
 
     def _is_urgent(self, state: FragmentSyncState) -> bool:
-        if self.is_draining or self._outage.is_waiting:  # an outage may also have lost the sync requests
+        if self._is_draining or self._outage.is_waiting:  # an outage may also have lost the sync requests
             return True
         if self._pending[state.fragment].sync_request is None:
             return False
@@ -632,7 +644,7 @@ class SyncStateMachine:
         pending.sync_request = None
         self.rounds.begin_round(state.fragment, self._now)
         self._outage.begin_round(state.fragment, self._now)
-        take = state.open_contribution(new_id, taken_at=self.num_steps, cursor=dict(self._cursor))
+        take = state.open_contribution(new_id, taken_at=self._num_steps, cursor=dict(self._cursor))
         is_buffers = state.fragment >= sync.num_fragments
         return replace(take, is_awaited=True) if is_buffers and is_awaited and take.tokens else take
 
@@ -658,11 +670,11 @@ class SyncStateMachine:
         return instructions
 
     def _waits(self, state: FragmentSyncState) -> bool:
-        return self.sync.is_deterministic and not self.is_draining and state.open is not None
+        return self.sync.is_deterministic and not self._is_draining and state.open is not None
 
     def _is_early(self, state: FragmentSyncState) -> bool:
         """Return whether fewer than `overlap_steps` have passed since the contribution."""
-        return self._waits(state) and self.num_steps < state.due_step(self.sync.overlap_steps)
+        return self._waits(state) and self._num_steps < state.due_step(self.sync.overlap_steps)
 
     def _must_wait(self, state: FragmentSyncState) -> bool:
         """Return whether `overlap_steps` have passed and the contribution is still unresolved."""
