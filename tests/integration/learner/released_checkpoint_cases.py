@@ -16,7 +16,7 @@ from support.releases import check_out, command_for
 RELEASED_LEARNER = """
 import pathlib, sys, torch
 from isles.proto.agreement import Budget, SyncSettings
-from isles import Learner
+from isles.workers.learner import Learner
 
 torch.manual_seed(0)
 model = torch.nn.Linear(16, 16).bfloat16()

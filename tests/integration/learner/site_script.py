@@ -40,9 +40,9 @@ def main(name, broker, num_classes):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     options = {"local_tensors": ["head"], "checkpoint_dir": name, "checkpoint_seconds": 0}
     with Learner(model, optimizer, learner=name, broker=broker, budget=budget, **options) as learner:
-        save_file(model.state_dict(), f"{name}.start")
         Path(f"{name}.joined").touch()
         is_pausing = input() == "pause"
+        save_file(model.state_dict(), f"{name}.start")  # after the wait, or the other site would wait for its turn
         while not learner.budget_reached or learner.num_steps < 400:
             inputs, labels = examples(num_classes, BATCH_SIZE)
             nn.functional.cross_entropy(model(inputs), labels).backward()
