@@ -12,6 +12,7 @@ from torch.optim import lr_scheduler as lr
 from isles import Budget, Learner
 from isles.proto.errors import ScriptError
 from isles.proto.messages import Finish, LowerBudget, RaiseBudget
+from isles.workers.learner.rates.timm_schedulers import TimmScheduler
 from support.loop_scripts import INPUTS, Script, are_equal, loader, together
 from support.wait import WAIT_SECONDS, until
 
@@ -353,6 +354,18 @@ class TimmLike:
 
     def update_groups(self, value):
         self.optimizer.param_groups[0]["lr"] = value
+
+
+@pytest.mark.parametrize("updates_per_step", [1, 4])
+def test_a_scheduler_of_timm_keeps_its_unit_when_the_last_epoch_repeats_lost_steps(updates_per_step):
+    optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=0.01)
+    scheduler = TimmLike(optimizer, is_by_epoch=False)
+    driver = TimmScheduler(scheduler, 0)
+    driver.begin_epoch(7)
+    for count, step in enumerate([70, 71, *range(10, 60), 72, 73], start=71):
+        driver.move_to(step, is_of_earlier_epoch=step < 70)
+        assert step == 70 or optimizer.param_groups[0]["lr"] == 0.01 / (1 + updates_per_step * step)
+        scheduler.step_update(updates_per_step * count)
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["whole", "shared"])

@@ -211,7 +211,7 @@ class EpochLoop(RunLoop):
             passes.is_cut |= is_last
             self._show_length(self._count * is_last)
         if self.rates.timm:
-            self.rates.move_timm(self.step_number)
+            self.rates.move_timm(self.step_number, is_of_earlier_epoch=self._batch.sweep < self._sweep)
         self._move_schedulers()
         return True
 

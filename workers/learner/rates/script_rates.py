@@ -134,9 +134,9 @@ class ScriptRates:
         for scheduler in self.timm:
             scheduler.begin_epoch(epoch)
 
-    def move_timm(self, step: int) -> None:
+    def move_timm(self, step: int, *, is_of_earlier_epoch: bool = False) -> None:
         for scheduler in self.timm:
-            scheduler.move_to(step)
+            scheduler.move_to(step, is_of_earlier_epoch=is_of_earlier_epoch)
 
     def begin_pass(self, place: Place | None) -> None:
         """Set the rates of the next pass. Without `called` schedulers, it needs no `place`."""

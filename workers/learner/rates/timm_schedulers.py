@@ -39,6 +39,8 @@ class TimmScheduler:
         """The first and the last position that the script has passed in this epoch."""
         self._num_steps, self._updates_per_step = 0, 1
         """The second is higher if the script counts batches, and accumulates them."""
+        self._is_in_order = True
+        """False once this epoch has repeated lost steps of an earlier one, so that the script's count is ahead."""
         own = self._class
         members = {
             "step": self._step,
@@ -48,6 +50,7 @@ class TimmScheduler:
         scheduler.__class__ = type(own.__name__, (own,), members)  # an attribute would end up in its state_dict
 
     def begin_epoch(self, epoch: int) -> None:
+        self._is_in_order = True
         if self._arguments:
             first, self._position = self._arguments
             self._epoch, self._stride, self._arguments = self._epoch + 1, 1 + int(self._position - first), []
@@ -57,9 +60,10 @@ class TimmScheduler:
         self._epoch = epoch
         self._class.step(self._scheduler, max(0, self._position))
 
-    def move_to(self, step: int) -> None:
+    def move_to(self, step: int, *, is_of_earlier_epoch: bool) -> None:
         """Set the rate after so many steps of the run. A schedule by epoch ignores this, and one by step the above."""
         self._num_steps = step
+        self._is_in_order &= not is_of_earlier_epoch
         if step:
             self._class.step_update(self._scheduler, step * self._updates_per_step)
 
@@ -71,5 +75,6 @@ class TimmScheduler:
         self._class.step(self._scheduler, epoch, *others, **named)
 
     def _step_update(self, num_updates: int, *others: Any, **named: Any) -> None:
-        self._updates_per_step = max(1, round(num_updates / (self._num_steps + 1)))
+        if self._is_in_order:
+            self._updates_per_step = max(1, round(num_updates / (self._num_steps + 1)))
         self._class.step_update(self._scheduler, num_updates, *others, **named)
