@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from rewrite import for_python_3_12
+from rewrite import for_python_3_12  # type: ignore[import-not-found]  # beside this script
 
 HERE: Final = Path(__file__).resolve().parent
 CHECKOUT: Final = HERE.parent.parent

@@ -81,7 +81,7 @@ class PretrainedTask(DataTask):
     """Loads, wraps and saves the model; subclasses supply data and loss."""
 
     supports_autocast = True
-    default_epochs = 1.0
+    default_epochs: float | None = 1.0
     recorded_kind = ""
     """The name of its row in `MODEL_KINDS`, if the run records it."""
     takes_system_prompt = False

@@ -45,7 +45,7 @@ class TransformersTask(PretrainedTask):
 
     auto_class: ClassVar[str]
     config_changes: ClassVar[Mapping[str, Any]] = {}
-    default_epochs = None  # type: ignore[assignment]  # `isles up` plans a custom task's budget without loading it
+    default_epochs = None  # `isles up` plans a custom task's budget without loading it
 
     def __init__(self, settings: Mapping[str, Scalar]) -> None:
         """Open the model.
