@@ -42,7 +42,11 @@ class Files(TensorDataset):
         return super().__getitem__(index)
 
 
-@pytest.mark.parametrize("options", [{}, {"num_workers": 1, "prefetch_factor": 6, "persistent_workers": True}])
+# Both scripts are threads of this process, so a fork could copy a lock of torch that the other one holds.
+PREFETCHING = {"num_workers": 1, "prefetch_factor": 6, "persistent_workers": True, "multiprocessing_context": "spawn"}
+
+
+@pytest.mark.parametrize("options", [{}, PREFETCHING])
 def test_each_batch_is_the_one_at_its_position_in_the_scripts_order(loop_cluster, options):
     def make():
         return DataLoader(rows := rows_of(100), 8, sampler=DistributedSampler(rows, 1, 0, seed=5), **options)
