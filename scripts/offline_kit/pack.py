@@ -21,7 +21,7 @@ LIBRARIES: Final = (
     "annotated-types", "backports.zstd", "blake3", "filelock", "msgpack", "pydantic", "pydantic_core",
     "pytest-randomly", "pyzmq", "structlog", "tenacity", "typing-inspection", "typing_extensions", "zstandard",
 )  # fmt: skip
-"""Those that a usual image for PyTorch lacks, or has in an older version."""
+"""The kit includes these wheels, because GPU machines often lack them or have older versions."""
 PLATFORMS: Final = ("manylinux_2_28_x86_64", "manylinux_2_26_x86_64", "manylinux2014_x86_64")
 
 
