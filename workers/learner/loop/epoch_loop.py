@@ -1,7 +1,7 @@
 """The loop of `Learner.epochs`, with the batches of its shared loader."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -12,6 +12,7 @@ from isles.proto.errors import ScriptError, UsageError
 from isles.workers.learner.checks.own_index import drawing_loop_refusal, own_index_refusal
 from isles.workers.learner.loop.batch_reader import divide
 from isles.workers.learner.loop.epoch_rows import Batch, DividedRows, OwnRows
+from isles.workers.learner.loop.last_pass import undone_steps
 from isles.workers.learner.loop.length import ROUNDING, Length
 from isles.workers.learner.loop.run_loop import RunLoop, describe_site
 from isles.workers.learner.loop.script_loader import ScriptLoader
@@ -52,6 +53,7 @@ class EpochLoop(RunLoop):
         self._has_batches = self._is_pass_open = self._is_enumerated = self._stops_by_itself = False
         """The last two say that the script uses `Learner.enumerate`, and that it reads no further than `len`."""
         self.stated_accumulation = loader.accumulation
+        self._guards.callback(self._show_length, 0)
         with engine.closing_on_error():
             readers = divide(engine, loader) if engine.has_shared_data and not engine.view.is_finished else {}
         if readers:
@@ -72,32 +74,28 @@ class EpochLoop(RunLoop):
 
     # ---------------------------------------------------------------------------------------------------------- epochs
 
-    def _iterate(self) -> Iterator[int]:
+    def _iterate(self) -> Generator[int]:
         last = self.length.numbers[-1]
         has_ended = False
-        try:
-            while self._await_sweep():
-                work = self._sweep * self.length.work
-                self._epoch = last if self._is_last_sweep else self.length.number_at(self.engine.record, work)
-                self._batch, self._count, self._has_batches = Batch(self._sweep, 0, work, 0), 0, True
-                self._begin_epoch(0)
-                yield self._epoch
-                self.end_turn()
-                self._num_epochs_run += 1
-                has_ended = self.is_over and self._epoch == last
-                if self._has_batches and not self._end_unfinished_iteration():
-                    return
-                if not self.is_over:
-                    self._end_shared_code()
-                    self.end_epoch()
-            if self.holds_final and not has_ended:
-                self._epoch = last
-                with self.last_pass():
-                    self._begin_epoch(int(self._stops_by_itself))
-                    yield last
-        finally:
-            self._show_length(0)
-            self.end_loop()
+        while self._await_sweep():
+            work = self._sweep * self.length.work
+            self._epoch = last if self._is_last_sweep else self.length.number_at(self.engine.record, work)
+            self._batch, self._count, self._has_batches = Batch(self._sweep, 0, work, 0), 0, True
+            self._begin_epoch(0)
+            yield self._epoch
+            self.end_turn()
+            self._num_epochs_run += 1
+            has_ended = self.is_over and self._epoch == last
+            if self._has_batches and not self._end_unfinished_iteration():
+                return
+            if not self.is_over:
+                self._end_shared_code()
+                self.end_epoch()
+        if self.holds_final and not has_ended:
+            self._epoch = last
+            with self.last_pass():
+                self._begin_epoch(int(self._stops_by_itself))
+                yield last
 
     def _await_sweep(self) -> bool:
         """Go on to the sweep of this worker's next batch. Leave the run if it is over."""
@@ -241,8 +239,8 @@ class EpochLoop(RunLoop):
         self._drop_rest()
         self.passes.is_cut |= self.passes.num_unstepped > 0
         self._show_length(self._count)
-        if self.holds_final:
-            self.keep_final_weights()
+        if self.holds_final:  # the script may take another step, for leftover gradients
+            self._guards.enter_context(undone_steps(self.engine.options.optimizers))
         self.end_batches()
 
     def _end_open_pass(self) -> None:

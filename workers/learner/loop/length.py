@@ -30,8 +30,6 @@ class Length:
     """What each number counts for in the budget: one step, the examples of an epoch, or `EPOCH_WORK`."""
     is_whole: bool = False
     """Whether each epoch goes to one worker."""
-    refusal: str = ""
-    """See `NewRun`."""
 
     def __post_init__(self) -> None:
         if (self.numbers.stop - self.numbers.start) * self.work > BUDGET_MAX:
@@ -41,10 +39,10 @@ class Length:
             )
 
     def for_new_run(self, new_run: NewRun, given: Budget | None) -> NewRun:
-        """Give a new run this length. `given` is the budget from the arguments or the environment."""
+        """Give a new run this length, or a refusal. `given` is the budget from the arguments or the environment."""
         total, numbers = len(self.numbers) * self.work, self.numbers
         unit: TokenUnit = "steps" if self.kind == "steps" else "microepochs" if self.is_whole else "examples"
-        refusal = self.refusal
+        refusal = new_run.refusal
         if len(numbers) < (2 if self.kind == "steps" else 1):
             refusal = f"{self._call} leaves nothing to train on. Give the loop more {self.kind}."
         elif given is not None and given.tokens != total:

@@ -1,4 +1,4 @@
-"""The base of both loops of `Learner`: join, count each pass, set the rates, and end on the final weights.
+"""The base of the loops of `Learner`: join, count each pass, set the rates, and end on the final weights.
 
 Everything is collective, except the properties.
 """
@@ -6,19 +6,20 @@ Everything is collective, except the properties.
 import atexit
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from isles.proto.errors import ScriptError, UnreachableError, UsageError
 from isles.proto.run.record import Scalar
 from isles.workers.learner.budget import BudgetDriver
 from isles.workers.learner.checks.counted_rate import counted_rate_refusal
 from isles.workers.learner.checks.rate_watch import RateWatch
+from isles.workers.learner.data.leased_stream import LeasedStream
 from isles.workers.learner.engine import Engine
 from isles.workers.learner.loop.abandonment import is_unwinding, watch_caller
-from isles.workers.learner.loop.last_pass import unchanged, undone_steps
+from isles.workers.learner.loop.last_pass import unchanged
 from isles.workers.learner.loop.length import Length
 from isles.workers.learner.loop.passes import Passes
 from isles.workers.learner.loop.script_loader import ScriptLoader
@@ -31,14 +32,8 @@ UNSTEPPED_PASSES_MAX: Final = 10_000
 """Passes in a row without an optimizer step, after which the loop is taken to step another optimizer."""
 
 
-class Stepper(Protocol):
-    """The learner, or a reader of leased data that adds its cursors."""
-
-    def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None: ...
-
-
 class RunLoop(ABC):
-    """The base of both loops. The constructor joins the run.
+    """The base of the loops in a run. The constructor joins the run.
 
     Args:
         script: The driver of a worker that has not started.
@@ -53,7 +48,8 @@ class RunLoop(ABC):
         self.is_over = self.holds_final = self.is_in_last_pass = False
         self.metrics: dict[str, Any] = {}
         """From `Learner.report`, for the next step."""
-        self.stepper: Stepper = engine
+        self.stepper: Engine | LeasedStream = engine
+        """A stream adds its cursors to each step."""
         self.numbers: StepNumbers
         self.passes, self.stated_accumulation = Passes(()), 0
         self.rates = script.rates
@@ -64,10 +60,11 @@ class RunLoop(ABC):
         self._progress: tuple[object, float] = None, 0.0
         """The highest of the passes' numbers as a progress, and the `unit` in which it holds."""
         self._guards = ExitStack()
-        new_run = replace(options.unsized_run, task_settings={**options.unsized_run.task_settings, **settings})
+        """Gives the schedulers, the optimizers and the loaders back to the script when the loop ends."""
+        refusal = refusal or (counted_rate_refusal() if self.rates.is_hand_set else "")
+        task_settings = {**options.unsized_run.task_settings, **settings}
+        new_run = replace(options.unsized_run, task_settings=task_settings, refusal=refusal)
         options.new_run = length.for_new_run(new_run, None if options.new_run is None else options.new_run.budget)
-        refusal = options.new_run.refusal or refusal or (counted_rate_refusal() if self.rates.is_hand_set else "")
-        options.new_run = replace(options.new_run, refusal=refusal)
         script.start(has_passes=True)
         with engine.closing_on_error():
             self.length = length.in_run(engine.record)
@@ -97,9 +94,8 @@ class RunLoop(ABC):
         self._has_begun = True
         atexit.register(self.engine.close)
         self.passes = Passes(self.engine.options.optimizers, self.stated_accumulation)
-        self.rates.begin_passes()
-        if self.length.kind == "epochs":
-            self.rates.follow_timm(self.own_numbers.start)
+        self._guards.callback(self.passes.close)
+        self.rates.begin_passes(self._guards, self.own_numbers.start if self.length.kind == "epochs" else None)
         return self._guarded()
 
     def _guarded(self) -> Iterator[int]:
@@ -119,9 +115,12 @@ class RunLoop(ABC):
         except BaseException:
             self.engine.close()
             raise
+        finally:
+            numbers.close()
+            self._end_loop()
 
     @abstractmethod
-    def _iterate(self) -> Iterator[int]:
+    def _iterate(self) -> Generator[int]:
         """Yield the script's numbers."""
 
     @abstractmethod
@@ -242,10 +241,6 @@ class RunLoop(ABC):
         options = self.engine.options
         return unchanged(options.model, options.optimizers, are_steps_hidden=self.passes.are_steps_hidden)
 
-    def keep_final_weights(self) -> None:
-        """Undo optimizer steps until the loop ends, such as one for an epoch's leftover gradients."""
-        self._guards.enter_context(undone_steps(self.engine.options.optimizers))
-
     def _break(self) -> None:
         with self.engine.closing_on_error():
             self._end_open_pass()
@@ -266,16 +261,13 @@ class RunLoop(ABC):
         if self._saves is not None:
             self._saves.begin(self.engine.options.model)
 
-    def end_loop(self) -> None:
-        """Give the schedulers and the optimizers back to the script."""
+    def _end_loop(self) -> None:
         self.is_in_last_pass = False
         self._guards.close()
-        self.passes.close()
-        self.rates.end_passes()
 
     def _close(self) -> None:
         self.is_over = True
-        self.end_loop()
+        self._end_loop()
         atexit.unregister(self.engine.close)
 
 

@@ -1,13 +1,15 @@
 """The loop of `Learner.steps`."""
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from itertools import count
 
+from isles.workers.learner.data.data_settings import data_settings
+from isles.workers.learner.loop.batch_reader import divide
 from isles.workers.learner.loop.length import Length
 from isles.workers.learner.loop.run_loop import RunLoop, describe_site
 from isles.workers.learner.loop.script_loader import ScriptLoader
 from isles.workers.learner.loop.shared_loader import Load, own_loads
-from isles.workers.learner.loop.step_rows import StepRows, StreamRows, step_rows, stream_settings
+from isles.workers.learner.loop.step_rows import StepRows, StreamRows, describe_stream
 from isles.workers.learner.rates.called_schedulers import Place
 from isles.workers.learner.script import ScriptDriver
 
@@ -16,46 +18,46 @@ class StepLoop(RunLoop):
     """Yields this worker's step numbers, and then the last one. The constructor joins the run."""
 
     def __init__(self, script: ScriptDriver, numbers: range, loader: ScriptLoader | None) -> None:
-        engine = script.engine
+        engine, stream = script.engine, None
         if loader is not None:
             describe_site(engine, loader)
-        super().__init__(script, Length("steps", numbers), stream_settings(engine, loader))
+            if loader.is_stream and not engine.options.private_data:
+                stream = describe_stream(engine, loader)
+        super().__init__(script, Length("steps", numbers), {} if stream is None else data_settings(stream))
         self._rows: dict[ScriptLoader, StepRows | StreamRows] = {}
         self._number = self.length.number_at(engine.record, engine.view.work_done)
         self._taken = 0
         self.count_in(stride=1)
         with engine.closing_on_error():
             if loader is not None and engine.has_shared_data and not engine.view.is_finished:
-                if loader.is_stream:
-                    self._rows[loader] = self.stepper = StreamRows(engine, loader)
+                if stream is None:
+                    self._rows |= {one: StepRows(self, reader) for one, reader in divide(engine, loader).items()}
                 else:
-                    self._rows |= step_rows(self, loader)
+                    self._rows[loader] = rows = StreamRows(engine, loader, stream)
+                    self.stepper = rows.stream
 
     @property
     def step_number(self) -> int:
         has_ended = self.holds_final and not self.is_in_last_pass
         return self.own_numbers.stop if has_ended else self._number + self.passes.has_stepped
 
-    def _iterate(self) -> Iterator[int]:
+    def _iterate(self) -> Generator[int]:
         engine, numbers = self.engine, self.length.numbers
-        try:
-            while self.needs_work():
-                if (taken := self.numbers.take(self.passes.accumulation)) is None:
-                    self.await_numbers()
-                    continue
-                self._taken = taken
-                for rows in self._rows.values():
-                    if isinstance(rows, StepRows):
-                        rows.begin_pass(taken)
-                self._begin(min(self.length.number_at(engine.record, taken), numbers.stop - 2))
+        while self.needs_work():
+            if (taken := self.numbers.take(self.passes.accumulation)) is None:
+                self.await_numbers()
+                continue
+            self._taken = taken
+            for rows in self._rows.values():
+                if isinstance(rows, StepRows):
+                    rows.begin_pass(taken)
+            self._begin(min(self.length.number_at(engine.record, taken), numbers.stop - 2))
+            yield self._number
+            self._end()
+        if self.holds_final:
+            self._begin(numbers.stop - 1)
+            with self.last_pass():
                 yield self._number
-                self._end()
-            if self.holds_final:
-                self._begin(numbers.stop - 1)
-                with self.last_pass():
-                    yield self._number
-        finally:
-            self.end_loop()
 
     def _begin(self, number: int) -> None:
         self._number, accumulation = number, self.passes.accumulation

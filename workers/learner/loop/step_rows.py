@@ -2,18 +2,17 @@
 
 import random
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from statistics import median_low
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.proto.run.record import Scalar
-from isles.workers.learner.data.data_settings import check_same_data, data_settings
+from isles.workers.learner.data.data_settings import check_same_data
 from isles.workers.learner.data.leased_stream import LeasedStream
 from isles.workers.learner.data.own_samplers import is_from
 from isles.workers.learner.data.script_stream import ScriptStream
 from isles.workers.learner.engine import Engine
-from isles.workers.learner.loop.batch_reader import BatchReader, divide
+from isles.workers.learner.loop.batch_reader import BatchReader
 from isles.workers.learner.loop.run_loop import RunLoop
 from isles.workers.learner.loop.script_loader import ScriptLoader
 from isles.workers.learner.rates.called_schedulers import RECENT_STEPS
@@ -90,45 +89,31 @@ class StepRows:
             self._queue += range(first, first + self._per_pass)
 
 
-def step_rows(loop: RunLoop, first: ScriptLoader) -> dict[ScriptLoader, StepRows]:
-    """Divide the shared loaders. The result is empty if each worker keeps its own batches."""
-    return {loader: StepRows(loop, reader) for loader, reader in divide(loop.engine, first).items()}
-
-
 class StreamRows:
     """The leased files of a stream. A batch counts as trained on at the step after the script has received it."""
 
-    def __init__(self, engine: Engine, script: ScriptLoader) -> None:
-        data = _describe_stream(engine, script)
+    def __init__(self, engine: Engine, script: ScriptLoader, data: ScriptStream) -> None:
         check_same_data(data, engine.record)
-        self._stream = LeasedStream(engine, data.divided.files(is_legacy=False))
+        self.stream = LeasedStream(engine, data.divided.files(is_legacy=False))
         self._batch_examples = data.batch_size * data.num_ranks
-        self._loader = script.around(data.leased_loader(self._stream, engine.data_rank))
+        self._loader = script.around(data.leased_loader(self.stream, engine.data_rank))
         self._batches: Iterator[Any] | None = None
-
-    def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
-        self._stream.step(tokens, metrics=metrics)
 
     def restart(self) -> None:
         self._batches = None
 
     def load(self) -> Any:
-        self._stream.read_ahead(self._stream.num_delivered + 2 * self._batch_examples)  # a wrapper loads one ahead
+        self.stream.read_ahead(self.stream.num_delivered + 2 * self._batch_examples)  # a wrapper loads one ahead
         if self._batches is None:
-            self._stream.rewind()
+            self.stream.rewind()
             self._batches = iter(self._loader)
         batch = next(self._batches)
-        self._stream.deliver(self._batch_examples)
+        self.stream.deliver(self._batch_examples)
         return batch
 
 
-def stream_settings(engine: Engine, script: ScriptLoader | None) -> dict[str, Scalar]:
-    """Return the task settings with which a new run describes a shared stream."""
-    is_shared = script is not None and script.is_stream and not engine.options.private_data
-    return data_settings(_describe_stream(engine, script)) if script is not None and is_shared else {}
-
-
-def _describe_stream(engine: Engine, script: ScriptLoader) -> ScriptStream:
+def describe_stream(engine: Engine, script: ScriptLoader) -> ScriptStream:
+    """Return a shared stream as the workers divide it. Raises UsageError if they cannot."""
     dataset, num_ranks = script.base.dataset, engine.data_world_size
     is_split = num_ranks > 1 and script.is_prepared and not script.is_dispatched
     if not is_from("datasets", "IterableDataset", dataset) or is_split or script.base.batch_size is None:

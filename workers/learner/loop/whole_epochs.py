@@ -4,7 +4,7 @@ The last step of the last epoch waits for the run's final weights, so that epoch
 fails, as after a fault or an early end, the last epoch is run once more, and changes nothing.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import ExitStack
 from functools import partial
 from typing import Final
@@ -44,7 +44,7 @@ class WholeEpochLoop(RunLoop):
             raise ScriptError(refusal)
         script.rates.make_called = EpochScheduler
         refusal = _few_epochs(numbers, expected_workers())
-        super().__init__(script, Length("epochs", numbers, EPOCH_WORK, is_whole=True, refusal=refusal), {})
+        super().__init__(script, Length("epochs", numbers, EPOCH_WORK, is_whole=True), {}, refusal)
         self._epochs = EpochNumbers(engine, self.rates.share, self._compare_rates)
         self._meter = EpochMeter(EPOCH_WORK)
         self._changes = EpochChanges(options.model, options.optimizers)
@@ -83,36 +83,33 @@ class WholeEpochLoop(RunLoop):
 
     # ---------------------------------------------------------------------------------------------------------- epochs
 
-    def _iterate(self) -> Iterator[int]:
+    def _iterate(self) -> Generator[int]:
         engine, last = self.engine, self.length.numbers[-1]
         has_had_last = has_ended = False
-        try:
-            self._follow_steps()
-            while self._needs_epoch():
-                if (taken := self._epochs.take()) is None or engine.stop_requested:
-                    self._idle()
-                    continue
-                if not (self._num_begun or self._epochs.epoch_steps) and (
-                    refusal := _few_epochs(self.length.numbers, 1 + engine.view.num_peers)
-                ):
-                    raise ScriptError(refusal)
-                self._is_last = taken == self._epochs.end - 1
-                self._begin(last if self._is_last else self.length.number_at(engine.record, taken * EPOCH_WORK))
-                may_hide_steps = self._num_stepless or not self.passes.has_ever_stepped
-                before = sample_state(engine.options.optimizers) if may_hide_steps else None
-                yield self._epoch
-                has_had_last |= self._is_last
-                has_ended = self.is_over and self._epoch == last
-                if not self.is_over:
-                    self._end(before)
-            self._frozen.close()
-            has_other_last = self._num_begun and self._epochs.is_exhausted and not (has_had_last or self._is_cut_short)
-            if self.holds_final and not (has_ended or has_other_last):
-                self._begin(last)
-                with self.last_pass():
-                    yield last
-        finally:
-            self.end_loop()
+        self._follow_steps()
+        while self._needs_epoch():
+            if (taken := self._epochs.take()) is None or engine.stop_requested:
+                self._idle()
+                continue
+            if not (self._num_begun or self._epochs.epoch_steps) and (
+                refusal := _few_epochs(self.length.numbers, 1 + engine.view.num_peers)
+            ):
+                raise ScriptError(refusal)
+            self._is_last = taken == self._epochs.end - 1
+            self._begin(last if self._is_last else self.length.number_at(engine.record, taken * EPOCH_WORK))
+            may_hide_steps = self._num_stepless or not self.passes.has_ever_stepped
+            before = sample_state(engine.options.optimizers) if may_hide_steps else None
+            yield self._epoch
+            has_had_last |= self._is_last
+            has_ended = self.is_over and self._epoch == last
+            if not self.is_over:
+                self._end(before)
+        self._frozen.close()
+        has_other_last = self._num_begun and self._epochs.is_exhausted and not (has_had_last or self._is_cut_short)
+        if self.holds_final and not (has_ended or has_other_last):
+            self._begin(last)
+            with self.last_pass():
+                yield last
 
     def _needs_epoch(self) -> bool:
         """Extend `needs_work`: before the worker leaves, find out whether another one has the last epoch."""

@@ -34,28 +34,28 @@ class Place:
     """The index of the batch among this worker's of the epoch, its index among all, and the loader's length."""
 
 
-class CalledScheduler:
+class CalledScheduler(DrivenScheduler):
     """One such scheduler. Create it before the learner starts, and call `attach` afterwards.
 
     `targets` has the position of each such scheduler of the script, since they move together.
     """
 
     def __init__(self, scheduler: Any, targets: dict[DrivenScheduler, int]) -> None:
-        self._driven, self._targets = DrivenScheduler(scheduler), targets
-        self.optimizer, self.name = self._driven.optimizer, self._driven.name
+        super().__init__(scheduler)
+        self._targets = targets
         self.has_missed_epoch = False
         """Whether the script has not stepped it in the last epoch."""
         self._total_steps: int | None = getattr(scheduler, "total_steps", None)  # beyond which OneCycleLR fails
-        self._restored = targets[self._driven] = self._driven.position
+        self._restored = targets[self] = self.position
         self._place = Place(0, 0)
         self._is_in_pass = self._was_called = False
         self._recent: deque[int] = deque(maxlen=RECENT_STEPS)
         """The calls in each of the last optimizer steps."""
         self._step_calls = self._epoch_calls = self._calls_per_step = 0
-        self._has_argument = self._is_fractional = False
-        """Whether the script passes a position to `step`, and whether that is a fractional epoch."""
+        self._has_argument = False
+        """Whether the script passes a position to `step`."""
         self._epoch_shift = 0
-        """1 if that is `epoch - 1 + i / len(loader)`."""
+        """1 if that is the fractional `epoch - 1 + i / len(loader)`."""
         self._unit: object = None
         self._argument: object = None
         self._counts_batches = False
@@ -75,18 +75,12 @@ class CalledScheduler:
     def _fractional_epoch(self) -> float:
         return (self._place.epoch or 0.0) - self._epoch_shift
 
-    def attach(self) -> None:
-        self._driven.attach(self._on_call)
-
-    def detach(self) -> None:
-        self._driven.detach()
-
     def move_to(self, place: Place) -> None:
         """Set the rates for the next pass."""
         restore_rates(self.optimizer)
         self._place, self._is_in_pass = place, True
-        if self._is_fractional:
-            self._driven.step_to(self._fractional_epoch)
+        if self.is_fractional:
+            self.step_to(self._fractional_epoch)
         elif not (self._has_argument or self.is_behind):
             self._advance()
 
@@ -104,15 +98,15 @@ class CalledScheduler:
         was_called, self._was_called = self._was_called, False
         self.has_missed_epoch = bool(self._recent) and not (was_called or self._calls_per_step or self._has_argument)
 
-    def _on_call(self, epoch: Any = None) -> None:
+    def _on_call(self, epoch: Any = None, *_: Any, **__: Any) -> None:
         place, self._was_called = self._place, True
         restore_rates(self.optimizer)
         if epoch is not None:  # in `epoch + i / len(loader)`, `i` counts only this worker's batches
             self._has_argument = True
-            self._is_fractional = self._is_in_pass and place.epoch is not None and isinstance(epoch, float)
-            if self._is_fractional:
+            self.is_fractional = self._is_in_pass and place.epoch is not None and isinstance(epoch, float)
+            if self.is_fractional:
                 self._epoch_shift = int(place.epoch_from_one is not None and epoch < place.epoch_from_one)
-            self._driven.step_to(self._fractional_epoch if self._is_fractional else self._with_others(epoch))
+            self.step_to(self._fractional_epoch if self.is_fractional else self._with_others(epoch))
             return
         if self._is_in_pass:
             self._step_calls += 1
@@ -135,7 +129,10 @@ class CalledScheduler:
         target = per_step * (place.step - place.first_step) if per_step else self._epoch_calls + place.epochs_missed
         target += self._step_calls + (self._restored if place.first_step else 0)
         unit, self._unit = self._unit, (place.unit, per_step)
-        if unit != self._unit and target < self._driven.position:
+        self._go_to(target, may_rewind=unit != self._unit)
+
+    def _go_to(self, target: int, *, may_rewind: bool) -> None:
+        if may_rewind and target < self.position:
             rewind(self._targets)
-        self._targets[self._driven] = min(target, self._total_steps or target)
+        self._targets[self] = min(target, self._total_steps or target)
         advance(self._targets)

@@ -3,7 +3,6 @@
 from typing import Any
 
 from isles.workers.learner.rates.called_schedulers import CalledScheduler, Place
-from isles.workers.learner.rates.driver import advance, rewind
 from isles.workers.learner.rates.schedulers import DrivenScheduler, restore_rates
 
 
@@ -34,7 +33,7 @@ class EpochScheduler(CalledScheduler):
             if self._arguments:  # repeat the last call of the epoch before this one
                 first, last = self._arguments
                 skipped = place.epochs_missed - before.epochs_missed - 1
-                self._driven.step_to(max(0, last + skipped * (1 + int(last - first))))
+                self.step_to(max(0, last + skipped * (1 + int(last - first))))
             self._calls_per_epoch = max(self._calls_per_epoch, self._epoch_calls)
             self._epoch_calls, self._step_calls, self._was_called, self._arguments = 0, 0, False, []
         elif self._num_steps > 1:
@@ -52,12 +51,12 @@ class EpochScheduler(CalledScheduler):
     def _num_steps(self) -> int:
         return self._place.step - self._place.first_step
 
-    def _on_call(self, epoch: Any = None) -> None:
+    def _on_call(self, epoch: Any = None, *_: Any, **__: Any) -> None:
         self._was_called = True
         restore_rates(self.optimizer)
         if epoch is not None:
             self._has_argument, self._arguments = True, [*(self._arguments[:1] or [epoch]), epoch]
-            self._driven.step_to(epoch)
+            self.step_to(epoch)
             return
         self._epoch_calls += 1
         self._step_calls += self._num_steps > 0
@@ -68,8 +67,4 @@ class EpochScheduler(CalledScheduler):
     def _advance(self) -> None:
         place = self._place
         missed = self._calls_per_epoch * place.epochs_missed or self._calls_per_step * place.first_step
-        target = self._restored + (missed or place.epochs_missed) + self._epoch_calls
-        if target < self._driven.position:
-            rewind(self._targets)
-        self._targets[self._driven] = min(target, self._total_steps or target)
-        advance(self._targets)
+        self._go_to(self._restored + (missed or place.epochs_missed) + self._epoch_calls, may_rewind=True)

@@ -48,6 +48,16 @@ def _step_arguments(scheduler: object) -> list[str]:
     return [one.name for one in parameters if one.default is one.empty]
 
 
+def replace_methods(scheduler: Any, own: type, **methods: Callable[..., None]) -> None:
+    """Give a scheduler a subclass of its `own` class with these methods. A saved copy has the plain class.
+
+    An instance attribute would end up in the scheduler's `state_dict`, and so in the script's checkpoints.
+    """
+    members: dict[str, Any] = {name: staticmethod(method) for name, method in methods.items()}
+    members["__reduce_ex__"] = lambda one, _: (object.__new__, (own,), vars(one))
+    scheduler.__class__ = type(own.__name__, (own,), members)
+
+
 class DrivenScheduler:
     """Steps a scheduler in the script's place. Create it before the learner starts.
 
@@ -120,15 +130,9 @@ class DrivenScheduler:
         # The learner's checkpoint restores a later rate, and many schedulers compute each rate from the last.
         restore_rates(self._scheduler.optimizer)
         _set_groups(self._scheduler, self._groups)
-        # An instance attribute would end up in the scheduler's state_dict, and so in the framework's checkpoints.
-        own = self._class
-        members = {
-            "step": staticmethod(on_call or self._note_call),
-            "__reduce_ex__": lambda one, _: (object.__new__, (own,), vars(one)),
-        }
-        self._scheduler.__class__ = type(own.__name__, (own,), members)
+        replace_methods(self._scheduler, self._class, step=on_call or self._on_call)
 
-    def _note_call(self, epoch: Any = None, *_: Any, **__: Any) -> None:
+    def _on_call(self, epoch: Any = None, *_: Any, **__: Any) -> None:
         self.num_calls += 1
         self.is_fractional |= isinstance(epoch, float)
 

@@ -3,6 +3,7 @@
 import math
 import operator
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from numbers import Real
 from typing import Any, Final, SupportsIndex
@@ -120,15 +121,17 @@ class ScriptRates:
 
     # ------------------------------------------------------------------------------------- in `steps` and `epochs` only
 
-    def begin_passes(self) -> None:
+    def begin_passes(self, hooks: ExitStack, first_epoch: int | None) -> None:
+        """Take over the other schedulers until `hooks` is closed. `first_epoch` is None in a loop over steps."""
         for scheduler in self.called:
             scheduler.attach()
-
-    def follow_timm(self, first_epoch: int) -> None:
-        """Find timm's schedulers, which the script need not pass. They give a worker that joins late its rate."""
-        if self.is_hand_set:
+            hooks.callback(scheduler.detach)
+            hooks.callback(restore_rates, scheduler.optimizer)
+        if self.is_hand_set and first_epoch is not None:  # the script need not pass those of timm
             self.timm = [TimmScheduler(one, first_epoch) for one in find_timm_schedulers(self.optimizers)]
-            self._joining_readings *= not self.timm
+            self._joining_readings *= not self.timm  # they give a worker that joins late its rate
+            for timm in self.timm:
+                hooks.callback(timm.detach)
 
     def begin_epoch(self, epoch: int) -> None:
         for scheduler in self.timm:
@@ -157,14 +160,6 @@ class ScriptRates:
         self._peak = max(self._peak, self._share or 0)
         for scheduler in self.called:
             scheduler.end_step()
-
-    def end_passes(self) -> None:
-        """Give the other schedulers back. Idempotent."""
-        for scheduler in self.called:
-            restore_rates(scheduler.optimizer)
-            scheduler.detach()
-        while self.timm:
-            self.timm.pop().detach()
 
     def share(self) -> float | None:
         """Return the `rate_share` that the other workers may take over, or compare with theirs."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from isles.workers.learner.rates.schedulers import follows_metric
+from isles.workers.learner.rates.schedulers import follows_metric, replace_methods
 
 
 def is_timm_scheduler(kind: type) -> bool:
@@ -41,13 +41,7 @@ class TimmScheduler:
         """The second is higher if the script counts batches, and accumulates them."""
         self._is_in_order = True
         """False once this epoch has repeated lost steps of an earlier one, so that the script's count is ahead."""
-        own = self._class
-        members = {
-            "step": self._step,
-            "step_update": self._step_update,
-            "__reduce_ex__": lambda one, _: (object.__new__, (own,), vars(one)),
-        }
-        scheduler.__class__ = type(own.__name__, (own,), members)  # an attribute would end up in its state_dict
+        replace_methods(scheduler, self._class, step=self._step, step_update=self._step_update)
 
     def begin_epoch(self, epoch: int) -> None:
         self._is_in_order = True
