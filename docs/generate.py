@@ -34,6 +34,7 @@ from isles.proto import errors, messages
 from isles.proto.config.loader import allowed_values, may_be_auto
 from isles.proto.config.traits import Trait
 from isles.proto.observability import events
+from isles.workers.integrations.callback import RunCallback
 
 DOCS: Final = Path(__file__).resolve().parent
 REFERENCE: Final = DOCS / "reference"
@@ -469,7 +470,8 @@ def constructor_lines(cls: type[Any]) -> list[str]:
 def member_lines(cls: type[Any], *, is_advanced: bool = False) -> list[str]:
     """Render the ordinary or the advanced public properties and methods of a class."""
     properties, methods = [], []
-    for name, member in vars(cls).items():
+    inherited = vars(RunCallback) if issubclass(cls, RunCallback) else {}
+    for name, member in {**inherited, **vars(cls)}.items():
         if name.startswith(("_", "on_")) and name != "__call__":  # only frameworks call the on_* hooks
             continue
         if not member.__doc__:  # it implements an interface, so only the trainer or a framework calls it

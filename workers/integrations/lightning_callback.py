@@ -16,15 +16,14 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
-from isles.workers.integrations.alone import is_passive, passive_learner, unless_passive
+from isles.workers.integrations.callback import RunCallback, unless_passive
 from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.script import Script, ScriptData
-from isles.workers.integrations.session import FrameworkSession, check_options
+from isles.workers.integrations.session import FrameworkSession
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.integrations.staged_training import check_stages
 from isles.workers.learner.comm.fingerprints import find_tokenizer
 from isles.workers.learner.data.loaders import batch_rule, count_text_tokens, indivisible
-from isles.workers.learner.learner import Learner
 from isles.workers.learner.loader_signals import FORKING, protect_loader_workers
 from isles.workers.learner.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
 from isles.workers.learner.randomness.reshuffling import reshuffle, resume_order, warn_of_fixed_order
@@ -43,7 +42,7 @@ CONFLICTING_CALLBACKS: Final = (
 """These change the size of a step, or the weights outside the optimizer."""
 
 
-class IslesLightningCallback(Callback):  # type: ignore[misc]
+class IslesLightningCallback(RunCallback, Callback):  # type: ignore[misc]
     """Makes a `lightning.Trainer` a worker. All ranks of the trainer form one worker.
 
     It does what `IslesCallback` does for `transformers`. `fit()` raises `UsageError` for a loader, scheduler or
@@ -64,14 +63,8 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
     def __init__(
         self, *, private_data: bool = False, count_tokens: Callable[[Any], int] | None = None, **options: Any
     ) -> None:
-        check_options(options)
-        self._private_data = private_data
+        super().__init__(options, private_data=private_data)
         self._count_tokens = count_tokens or count_text_tokens
-        self._options = options
-        self._session: FrameworkSession | None = None
-        self.passive: Learner | None = None
-        """Takes the session's place if the script trains alone."""
-        self._signals: DeferredSignals | None = None
         self._global_step = self._first_step = 0
         self._is_validated = False
         """Whether a validation has seen the present weights."""
@@ -86,13 +79,8 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         """Omit the learner, so that the trainer can be copied or sent to a spawned process."""
         return {**vars(self), "_session": None, "_signals": None, "passive": None}
 
-    @property
-    def learner(self) -> Learner:
-        """The `Learner` of the current or last `fit()` call."""
-        return self.passive or self._started.learner
-
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
-        if is_passive(self._options):
+        if self._is_alone():
             return
         protect_loader_workers(self)  # Lightning starts the first workers before `on_train_start`
         FORKING.add(self)
@@ -112,9 +100,8 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         num_steps = int(limit) if 0 < limit < math.inf else 0
         self._global_step = self._first_step = trainer.global_step
         self.passive = None
-        if is_passive(self._options):
-            self._session = None
-            self.passive = passive_learner(module, trainer.optimizers, self._options, num_steps - trainer.global_step)
+        if self._is_alone():
+            self._start_passive(module, trainer.optimizers, num_steps - trainer.global_step)
             return
         _check_supported(trainer, module)
         check_stages(trainer, module)
@@ -179,7 +166,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         if self._session is not None and not trainer.sanity_checking:
             self._metrics_before = dict(trainer.callback_metrics)
-            self._session.begin_validation()
+            self._session.validation.begin()
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
         self._is_validated = True
@@ -216,12 +203,6 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             if isinstance(exception, SIGTERMException) and number:  # it would exit with 0, as if it had finished
                 exception.code = signal_exit(number).code
         FORKING.remove(self)
-
-    @property
-    def _started(self) -> FrameworkSession:
-        if self._session is None:
-            raise UsageError("IslesLightningCallback has no Learner yet. Call trainer.fit() first.")
-        return self._session
 
     def _validate_and_save(self, trainer: Any, *, has_new_weights: bool) -> None:
         """Validate and save the run's last weights, which the script's intervals in epochs or steps may have missed."""

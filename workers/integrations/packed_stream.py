@@ -22,7 +22,7 @@ DEALT_DOCUMENTS: Final = 16
 
 
 class RankDocuments:
-    """The endless documents of one rank. The constructor and `take_step` are collective over all ranks of the job.
+    """The endless documents of one rank. The constructor and the methods are collective over all ranks of the job.
 
     Args:
         data_rank: This rank's place among those that read different batches.
@@ -50,6 +50,11 @@ class RankDocuments:
             pass
         self.stream.deliver(self._num_dealt)
         return taken
+
+    def on_any_rank(self, is_true: bool) -> bool:
+        """Return whether any rank passes True."""
+        distributed.all_reduce(flag := torch.tensor(int(is_true), device="cpu"), group=self._group)
+        return bool(flag)
 
     def _deal(self, *, is_wanted: bool) -> dict[int, list[Any]]:
         """Return the next documents of each data rank that wants some."""

@@ -1,17 +1,14 @@
 """The part of a callback that all frameworks share: join, count, follow the run's progress, and leave."""
 
-import inspect
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-import torch
 from torch import distributed
 from torch.utils.data import DataLoader
 
 from isles.proto.errors import UsageError
-from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import Budget, RunRecord
 from isles.proto.run.script_differences import LENGTH
 from isles.workers.integrations.epoch_sampler import EpochSampler
@@ -47,11 +44,6 @@ EXAMPLE_TOKENS: Final = "script_tokens_per_example"
 START_FRACTION: Final = "script_start_fraction"
 
 
-def check_options(options: Mapping[str, Any]) -> None:
-    """Raise TypeError for a keyword that `Learner` does not take, before the script loads its data."""
-    inspect.signature(Learner).bind(None, None, **options)
-
-
 class FrameworkSession:
     """One call of a framework's training loop, as a learner. The constructor joins the run. Collective.
 
@@ -84,7 +76,6 @@ class FrameworkSession:
         self._read_signal = read_signal
         if script.world_size > 1:
             options.setdefault("process_group", distributed.group.WORLD)
-        self._process_group = options.get("process_group")
         self.learner = learner = Learner(script.model, script.optimizer, **options)
         self._engine = engine = learner.engine
         _declare(engine.options, script, script.work_in(script.num_steps) if is_derived else 0)
@@ -102,10 +93,8 @@ class FrameworkSession:
         self._sampler: EpochSampler | None = None
         self._stream: LeasedStream | None = None
         self._examples = 0
-        self._schedule: RateDriver | None = None
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
-        self._can_validate = PRIVATE_SITES in learner.record.features or learner.record.shares_validation
         try:
             if not engine.options.is_alone:
                 start_averages()
@@ -121,6 +110,7 @@ class FrameworkSession:
             if script.data is not None:
                 self._divide(script.data)
             self._schedule = RateDriver(engine, optimizers, script.schedulers, self._step_at, script.on_rollback)
+            engine.hooks.callback(self._schedule.close)
             self._follow_run(step_min=0)
         except BaseException:
             self.close()
@@ -144,11 +134,6 @@ class FrameworkSession:
             return script_seed(learner.record, learner.name, step, state, is_private=is_private) + self.order_seed
 
         self._generators.reseed(derive, learner.data_rank, divides_torch=True)
-
-    def begin_validation(self) -> None:
-        """Let the framework's next evaluation see the global model, if the run counts it. End it with `validation`."""
-        if self._can_validate:
-            self.validation.begin()
 
     def end_batch(self, num_examples: int = 0) -> None:
         """Record a forward and backward pass. `num_examples` is used only if the script keeps its own loader."""
@@ -185,31 +170,16 @@ class FrameworkSession:
             self.holds_final_weights = self._budget.leave(remedy)
             self.stop_signal = self._engine.session.shared_signal(self._read_signal())  # it may come in that wait
         finally:
-            self._stop_training()
-            awaits_last_evaluation = self.holds_final_weights and self._can_validate
+            self.is_over = True
+            awaits_last_evaluation = self.holds_final_weights and self.validation.is_counted
             if not awaits_last_evaluation or self.stop_signal:
                 self.close()
 
     def close(self) -> None:
         """Leave without submitting work. Idempotent, and not collective."""
-        self._stop_training()
-        self._can_validate = False
+        self.is_over = True
         self.learner.close()  # first, so that the model keeps its present weights
         self.validation.abandon()
-
-    def _stop_training(self) -> None:
-        self.is_over = True
-        if self._schedule is not None:
-            self._schedule.close()
-
-    def on_any_rank(self, is_true: bool) -> bool:
-        """Return whether any rank passes True. Collective, and it may wait for the GPU."""
-        if self._process_group is None:
-            return is_true
-        has_gloo = "gloo" in distributed.get_backend_config(self._process_group)
-        flag = torch.tensor(int(is_true), device="cpu" if has_gloo else torch.accelerator.current_accelerator())
-        distributed.all_reduce(flag, group=self._process_group)
-        return bool(flag)
 
     def _divide(self, data: ScriptData | ScriptStream) -> None:
         learner = self.learner
@@ -240,10 +210,10 @@ class FrameworkSession:
         """Leave if the run is over, else set the learning rate of the next step."""
         if self._leased is not None:
             self._leased.await_data()
-        if not self._budget.needs_step():
-            self.leave()
-        elif self._schedule is not None:
+        if self._budget.needs_step():
             self._schedule.follow(step_min)
+        else:
+            self.leave()
 
     def _step_at(self, progress: float) -> int:
         return self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))

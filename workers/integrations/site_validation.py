@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Any, Final
 
+from isles.proto.run.features import PRIVATE_SITES
 from isles.workers.learner.learner import Learner
 
 PREFIX: Final = re.compile(r"^(eval|val|valid|validation)[_/]")
@@ -19,12 +20,14 @@ class CallbackValidation:
 
     def __init__(self, learner: Learner) -> None:
         self._learner = learner
+        self.is_counted = PRIVATE_SITES in learner.record.features or learner.record.shares_validation
+        """Whether the run takes validations. Otherwise an evaluation sees the worker's own parameters."""
         self._block = ExitStack()
         self._metrics: dict[str, Any] | None = None
 
     def begin(self) -> None:
         """Put the global parameters into the model, unless they are there. Collective."""
-        if self._metrics is None:
+        if self.is_counted and self._metrics is None:
             self._metrics = self._block.enter_context(self._learner.validation())
 
     def add(self, metrics: Mapping[str, Any]) -> None:
@@ -38,6 +41,6 @@ class CallbackValidation:
         self._block.close()
 
     def abandon(self) -> None:
-        """Forget an open validation without reporting it. Not collective."""
-        self._metrics = None
+        """Forget an open validation without reporting it, and begin no other. Not collective."""
+        self._metrics, self.is_counted = None, False
         self._block.__exit__(GeneratorExit, GeneratorExit(), None)

@@ -127,7 +127,7 @@ class IslesTrainer(Trainer):  # type: ignore[misc]
         may_save = session.is_over or self.step % self.config.checkpoint.interval == 0
         is_incomplete = self._count_optimizer_states() < num_states and not session.holds_final_weights
         self.checkpointer.load_only = self.config.checkpoint.load_only or (
-            may_save and session.on_any_rank(is_incomplete)
+            may_save and self._data.documents.on_any_rank(is_incomplete)
         )
 
     def _count_optimizer_states(self) -> int:

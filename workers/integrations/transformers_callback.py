@@ -13,11 +13,11 @@ from torch.utils.data import IterableDataset
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
 from isles.proto.errors import BrokerLostError, UsageError
-from isles.workers.integrations.alone import is_passive, passive_learner, unless_passive
+from isles.workers.integrations.callback import RunCallback, unless_passive
 from isles.workers.integrations.loss_parameters import with_loss_parameters
 from isles.workers.integrations.output_folders import own_folder
 from isles.workers.integrations.script import Groups, Script, ScriptData
-from isles.workers.integrations.session import FrameworkSession, check_options
+from isles.workers.integrations.session import FrameworkSession
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.learner import private_names
 from isles.workers.learner.comm.fingerprints import REFERENCE, SYNCED_REFERENCE, find_tokenizer
@@ -25,7 +25,6 @@ from isles.workers.learner.data.batch_rules import BatchRule
 from isles.workers.learner.data.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.learner.data.own_samplers import is_from, is_plain
 from isles.workers.learner.data.script_stream import ScriptStream
-from isles.workers.learner.learner import Learner
 from isles.workers.learner.randomness.reshuffling import reshuffle, resume_order, warn_of_fixed_order
 from isles.workers.learner.rates.schedulers import DrivenScheduler, follows_metric
 from isles.workers.learner.stop.signals import DeferredSignals, signal_exit
@@ -44,7 +43,7 @@ ORDER_KEY: Final = "isles_data_order"
 """Keeps the seed of private data in the trainer's checkpoints. The trainer would rebuild a callback of this name."""
 
 
-class IslesCallback(TrainerCallback):  # type: ignore[misc]
+class IslesCallback(RunCallback, TrainerCallback):  # type: ignore[misc]
     """Makes a `transformers.Trainer`, or a subclass such as `GRPOTrainer`, a worker. Its ranks form one worker.
 
     The callback divides the data among workers, counts tokens, drives the script's scheduler by the run's progress,
@@ -62,25 +61,14 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(self, *, private_data: bool = False, **options: Any) -> None:
-        check_options(options)
-        self._private_data = private_data
-        self._options = options
-        self._session: FrameworkSession | None = None
-        self.passive: Learner | None = None
-        """Takes the session's place if the script trains alone."""
+        super().__init__(options, private_data=private_data)
         self._is_resuming = False
         self._logged: dict[str, float] = {}
         """What the trainer has logged since the last step. Callbacks see the loss only there."""
         self._tokens: _TokenCounter | None = None
         """None if examples are counted."""
-        self._signals: DeferredSignals | None = None
         self._exit: BaseException | None = None
         """Raised once the trainer has saved its checkpoint, so that the script does not go on as if it had finished."""
-
-    @property
-    def learner(self) -> Learner:
-        """The `Learner` of the current or last `train()` call."""
-        return self.passive or self._started.learner
 
     def on_init_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         _use_own_folder(args)  # before `train` looks for the last checkpoint
@@ -94,9 +82,8 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
         self.passive = None
-        if is_passive(self._options):
-            self._session = None
-            self.passive = passive_learner(model, optimizer, self._options, state.max_steps - state.global_step)
+        if self._is_alone():
+            self._start_passive(model, optimizer, state.max_steps - state.global_step)
             return
         _check_supported(args, state, optimizer)
         _use_own_folder(args)  # `add_callback` skips `on_init_end`
@@ -139,7 +126,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             self._tokens = _TokenCounter(args, state, script.data)
         control.should_training_stop |= session.is_over
         if args.eval_on_start:
-            session.begin_validation()
+            session.validation.begin()
 
     @unless_passive
     def on_step_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
@@ -180,7 +167,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             control.should_save |= args.save_strategy == "steps"
         self._leave_if_stopping(control)
         if control.should_evaluate:
-            session.begin_validation()
+            session.validation.begin()
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **objects: Any) -> None:
         if self._session is not None and not self._session.is_over:
@@ -199,7 +186,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         if not self._started.is_over:
             self.learner.wait_for_snapshot()  # the best checkpoint may be loaded before the next event
         if control.should_evaluate:
-            self._started.begin_validation()
+            self._started.validation.begin()
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **objects: Any) -> None:
         if self._session is not None:
@@ -214,12 +201,6 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         self._restore_signals()
         if self._signals is not None and self._signals.received:  # it came after the last step
             raise signal_exit(self._signals.received)
-
-    @property
-    def _started(self) -> FrameworkSession:
-        if self._session is None:
-            raise UsageError("IslesCallback has no Learner yet. Call trainer.train() first.")
-        return self._session
 
     def _describe_reference(self, args: Any, model: Any) -> dict[str, str]:
         """Identify TRL's reference model. With an adapter there is none: the frozen weights serve, and are compared."""
