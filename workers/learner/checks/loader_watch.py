@@ -8,7 +8,7 @@ import threading
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 import numpy as np
@@ -47,10 +47,10 @@ class LoaderWatch(Check):
 
     def start(self) -> None:
         self._thread = threading.get_ident()
-        _PATCH.add(self)
-        self._hooks.callback(self._stop)
+        watch_batches(self._hooks, self._see)
+        self._hooks.callback(self._forget)
 
-    def see(self, iterator: Any, batch: Any) -> None:
+    def _see(self, iterator: Any, batch: Any) -> None:
         if threading.get_ident() == self._thread and torch.is_grad_enabled():
             key = id(private_names.dataset_of(iterator))
             self._drawn.pop(key, None)
@@ -67,7 +67,7 @@ class LoaderWatch(Check):
             with suppress(Exception):  # a script's data may be anything, such as sparse tensors or lazy objects
                 self._add(*drawn[0])
         if step.cursor or self.checksums or not self._steps_left:
-            self._stop()
+            self.close()
 
     def _add(self, iterator: Any, batch: Any) -> None:
         is_first = self._pass.iterator is None
@@ -77,8 +77,7 @@ class LoaderWatch(Check):
             self.rows = sketch_rows(private_names.dataset_of(iterator), private_names.index_sampler_of(iterator))
         self.checksums = self._pass.add(batch)
 
-    def _stop(self) -> None:
-        _PATCH.remove(self)
+    def _forget(self) -> None:
         self._steps_left, self._drawn, self._pass = 0, {}, _Pass(None)
 
 
@@ -120,11 +119,17 @@ def _is_irregular(hashes: list[int]) -> bool:
     return 2 * len(np.unique(windows, axis=0)) >= len(windows)
 
 
+def watch_batches(hooks: ExitStack, see: Callable[[Any, Any], None]) -> None:
+    """Call `see` with the iterator and the batch whenever any `DataLoader` yields one, until `hooks` is closed."""
+    _PATCH.add(see)
+    hooks.callback(_PATCH.remove, see)
+
+
 def _next_batch(former: Callable[[Any], Any], iterator: Any) -> Any:
     batch = former(iterator)
-    for watch in _PATCH.users:
-        watch.see(iterator, batch)
+    for see in _PATCH.users:
+        see(iterator, batch)
     return batch
 
 
-_PATCH: Final = SharedPatch[LoaderWatch](next_loader_batch=_next_batch)
+_PATCH: Final = SharedPatch[Callable[[Any, Any], None]](next_loader_batch=_next_batch)

@@ -1,6 +1,6 @@
 """Refuse a loader that is not shared, but is read in step with a shared one whose rows it must match."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from operator import length_hint
 from typing import Any, Final
 
@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, SequentialSampler
 from isles.proto.errors import ScriptError
 from isles.workers.learner import private_names
 from isles.workers.learner.checks.check import Check
-from isles.workers.learner.shared_patch import SharedPatch
+from isles.workers.learner.checks.loader_watch import watch_batches
 from isles.workers.learner.sync.events import StepReport
 
 WATCHED_STEPS: Final = 3
@@ -27,10 +27,9 @@ class PairedLoader(Check):
 
     def start(self) -> None:
         if self._sizes:
-            _PATCH.add(self)
-            self._hooks.callback(_PATCH.remove, self)
+            watch_batches(self._hooks, self._see)
 
-    def see(self, iterator: Any) -> None:
+    def _see(self, iterator: Any, _batch: Any) -> None:
         dataset = private_names.dataset_of(iterator)
         if torch.is_grad_enabled() and id(dataset) not in self._shared and length_hint(dataset) in self._sizes:
             self._is_read |= _is_sequential(private_names.index_sampler_of(iterator))
@@ -50,12 +49,3 @@ class PairedLoader(Check):
 def _is_sequential(batches: Any) -> bool:
     rows = getattr(batches, "sampler", None)
     return isinstance(rows, SequentialSampler) or not getattr(rows, "shuffle", True)
-
-
-def _next_batch(former: Callable[[Any], Any], iterator: Any) -> Any:
-    for check in _PATCH.users:
-        check.see(iterator)
-    return former(iterator)
-
-
-_PATCH: Final = SharedPatch[PairedLoader](next_loader_batch=_next_batch)
