@@ -91,7 +91,7 @@ NAMES_BY_VALUE = {
     "workers/learner/tensors/inspection.py": "a parameter of the caller's own module",
     "workers/learner/tensors/flat.py": "dtypes, which a manifest has only from a closed table",
     "workers/learner/distributed/flat.py": "dtypes, which a manifest has only from a closed table",
-    "workers/learner/distributed/group.py": "dtypes, which a manifest has only from a closed table",
+    "workers/learner/session/ranks.py": "dtypes, which a manifest has only from a closed table",
     "workers/learner/distributed/rank_model.py": "dtypes, which a manifest has only from a closed table",
     "workers/trainer/models/gpt.py": "fields of the task",
     "workers/learner/comm/global_parameters.py": "dtypes, which a manifest has only from a closed table",

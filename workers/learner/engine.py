@@ -1,10 +1,10 @@
 """The engine under `Learner`: join a run, count steps, synchronise in the background, and leave.
 
-It knows nothing of the loop that drives it. It passes its calls on to a session: `session.local` in a single process,
-or `session.ranks` if several ranks train the model. A step costs its checks, and one subtraction when a version has
-arrived.
+It knows nothing of the loop that drives it. Its session is `session.run`, unless the script has no broker. A step costs
+its checks, and one subtraction when a version has arrived.
 """
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NoReturn, SupportsFloat, SupportsInt
@@ -19,19 +19,21 @@ from isles.proto.run.record import RunRecord
 from isles.proto.runtime.advice import advised
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.loader_signals import protect_loader_workers
+from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
 from isles.workers.learner.seeding import DATA_SEEDS
 from isles.workers.learner.session.alone import AloneSession
-from isles.workers.learner.session.components import Components
-from isles.workers.learner.session.interface import LearnerSession
-from isles.workers.learner.session.local import LocalSession
+from isles.workers.learner.session.base import Session
+from isles.workers.learner.session.leader import Leader
+from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
-from isles.workers.learner.session.ranks import RankSession
+from isles.workers.learner.session.run import RunSession
 from isles.workers.learner.session.startup import default_log
 from isles.workers.learner.session.trial import TrialSession, is_trial
 from isles.workers.learner.stop.signals import DeferredSignals, close_gate, is_stop_due, stop_after_error, stop_loops
 from isles.workers.learner.stop.step_gate import StepGate
-from isles.workers.learner.sync.counters import parse_shards
+from isles.workers.learner.sync.counters import parse_shards, parse_step
+from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.telemetry import read_metrics
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
 from isles.workers.learner.view import View
@@ -62,11 +64,13 @@ class Engine:
         self.has_best_model = False
         """Whether `is_best` has been true since the last step."""
         self._early_scores: list[tuple[str, float, bool]] = []
-        self.local = LocalSession(options)
-        self.session: LearnerSession = self.local
-        """Replaced by a `RankSession` around `local` if the model turns out to have other ranks."""
+        self.local = RunSession(options)
+        self.session: Session = self.local
+        """Replaced by `start` if the script trains alone or in a trial."""
+        self._decay = DecayWatch(options.optimizers)
         self.scaler = StepScaler(options.optimizers)
         self._gate = StepGate(options.model, options.optimizers)
+        options.shares_thread = lambda: self._gate.is_thread_shared
         if not options.is_alone:
             protect_loader_workers(self)
 
@@ -82,7 +86,7 @@ class Engine:
 
     @property
     def stop_requested(self) -> bool:
-        return self.session.stop_requested
+        return self.session.access.stop_requested
 
     @property
     def data_rank(self) -> int:
@@ -102,18 +106,19 @@ class Engine:
 
     @property
     def is_awaiting_shards(self) -> bool:
-        self.session.raise_failure()
+        if self.is_leader and not self.session.access.has_ranks:  # otherwise the next call raises it on all ranks
+            self.poll()
         return self.view.is_awaiting_shards
 
     @property
     def is_leader(self) -> bool:
         """Whether this process talks to the broker."""
-        return self.local.is_started
+        return self.local.is_leader
 
     @property
-    def parts(self) -> Components:
+    def parts(self) -> Leader:
         """The leader's components."""
-        return self.local.parts
+        return self.local.leader
 
     # ---------------------------------------------------------------------------------------------- joining and leaving
 
@@ -128,24 +133,25 @@ class Engine:
     def start(self) -> None:
         self.check_not_started("Create a new Learner to join again.")
         with self.closing_on_error():
-            self._choose_session()
-            has_ranks = self.session is not self.local
+            self.local.connect_ranks()
+            access = self.local.access
             if is_trial():
-                self.session = TrialSession(self.options, self.session)
+                self.session = TrialSession(self.options, access)
             elif self.options.is_alone:
-                self.session = AloneSession(self.options, self.session, self.local.loaded)
+                self.session = AloneSession(self.options, access, self.local.loaded)
             elif (folder := self.options.local_run) is not None:
                 text = (
                     f"{folder} belongs to a run, so this script looks for its broker at {self.options.route.address}. "
                     "Resume a run of `isles up` with that command. To train alone, move the folder away."
                 )
                 (self.options.log or default_log(self.options.hello.id, "info")).info("script.not_alone", text=text)
-            self.session.start()
+            with self._gate:
+                self.session.start()
             for metric, score, is_greater in self._early_scores:
                 self.session.is_best(metric, score, greater_is_better=is_greater)
             if not self.options.is_alone:
                 self._start_hooks()
-                self._gate.open(self.session.label, self._leave_and_close, has_ranks=has_ranks)
+                self._gate.open(self.session.label, self._leave_and_close, has_ranks=access.has_ranks)
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
         self._check_not_validating()
@@ -157,7 +163,7 @@ class Engine:
     def load_final_weights(self, timeout_seconds: float | None = None) -> bool:
         self._check_not_validating()
         session = self.session
-        if session.holds_final is None and not (session.has_left and session.stop_requested):  # after a caught Ctrl-C
+        if session.holds_final is None and not (session.has_left and self.stop_requested):  # after a caught Ctrl-C
             if session.has_left:
                 raise UsageError(
                     f"Worker {session.label} has already left the run. Call load_final_weights inside the `with` "
@@ -197,9 +203,13 @@ class Engine:
         with self._gate:
             for call in self.before_step:
                 call()
-            self.local.note_scaling(self.scaler)
+            self.local.metrics.note_rate_scale(self.scaler.factor)
+            if self.is_leader:
+                self.parts.note_scaling(self.scaler)
             reading = self.local.metrics.add(metrics, self.options.clock.now())
-            self.session.step(lambda: self.local.report_step(tokens, cursor, reading))
+            self.session.step(lambda: self._describe(tokens, cursor, reading))
+            if self.session is self.local:
+                self._follow_decay()
             self._gate.end_step()
             if self.options.step_awaits_peers:
                 self.session.await_peers()
@@ -255,8 +265,9 @@ class Engine:
         self.session.poll()
 
     def broadcast(self, value: Any) -> Any:
-        self._choose_session()
-        return msgpack.unpackb(self.session.broadcast(lambda: msgpack.packb(value)), strict_map_key=False)
+        if self.session is self.local:
+            self.local.connect_ranks()
+        return msgpack.unpackb(self.session.call("broadcast", lambda _: msgpack.packb(value)), strict_map_key=False)
 
     def now(self) -> float:
         """Return the leader's time in seconds, on all ranks."""
@@ -317,19 +328,32 @@ class Engine:
 
     # -------------------------------------------------------------------------------------------------------- internals
 
-    def _choose_session(self) -> None:
-        """Connect to the model's other ranks, if it has any. The model may be wrapped for them until `start`."""
-        if self.session is self.local and not self.local.is_started and (topology := self.local.find_topology()):
-            if self.options.privacy is not None:
-                raise UsageError("A worker with a privacy budget cannot have several ranks. Use one process.")
-            self.session = RankSession(self.options, self.local, topology)
+    def _describe(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> StepReport:
+        """Describe and check this rank's last step. Raises UsageError for a refusal or an argument out of range."""
+        count, places = parse_step(tokens, cursor)
+        step = StepReport(count, cursor=places, decay=self._decay.take(), readings=(reading,))
+        self.options.checks.after_step(step)
+        return step
+
+    def _follow_decay(self) -> None:
+        """Tell this rank's `DecayWatch` the state of the run after a step."""
+        view, record = self.view, self.record
+        self._decay.follow(
+            view.decay_lengthening,
+            lambda: view.progress,
+            lambda: (record.budget.tokens or math.inf) * view.num_steps / view.tokens if view.tokens else 0,
+            unreported=view.unreported_decay,
+            has_copies=view.has_parameter_copies,
+            may_refuse=record.has_strict_checks,
+        )
 
     def _start_hooks(self) -> None:
         """Start the checks and, if the run has these features, the decay's watch and step scaling. On all ranks."""
         options, record, manifest = self.options, self.record, Manifest.from_text(self.record.manifest)
-        options.checks.start(self.session.tensors, record, is_private=not self.has_shared_data)
+        tensors = self.session.access.tensors
+        options.checks.start(tensors, record, is_private=not self.has_shared_data)
         if AUTO_OUTER_STEP in record.features:
-            self.local.decay.start(manifest, self.session.tensors.parameters)
+            self._decay.start(manifest, tensors.parameters)
         if STEP_SCALING in record.features:
             self.scaler.start(rate_limit(manifest), find_local_tensors(options.model, options.local_tensors))
             self.scaler.follow(*self.view.scaling)
@@ -340,7 +364,7 @@ class Engine:
         self.options.checks.after_sync(self.view)
         for call in self.after_sync:
             call()
-        if self.session.has_lost_broker():
+        if self.view.has_lost_broker:
             self._abandon_run()
         self.exit_if_signalled()
 
@@ -362,6 +386,8 @@ class Engine:
             close_gate(self._gate)
         if not self.session.is_started:  # another `start` connects the ranks again
             self.session = self.local
+            if self.local.access.has_ranks:
+                self.local.access = ModelAccess(self.options)
 
     def _stop_hooks(self) -> None:
         self._gate.begin_leaving()
@@ -370,7 +396,7 @@ class Engine:
         self.around_batches.clear()
         self.hooks.close()
         self.options.checks.close()
-        self.local.decay.close()
+        self._decay.close()
         self.scaler.close()
 
     def _check_not_validating(self) -> None:
@@ -382,16 +408,17 @@ class Engine:
 
     def _abandon_run(self) -> NoReturn:
         """Write a checkpoint, leave without waiting for the broker, and raise BrokerLostError."""
-        options = self.options
+        options, label, address = self.options, self.session.label, self.options.route.address
         self.drain(timeout_seconds=0.0)
         self.close()
         kept = (
             "its checkpoint keeps its work" if options.checkpoint_dir else "without a checkpoint, unmerged work is lost"
         )
         text = (
-            f"Worker {self.session.label} stopped because the broker at {options.route.address} has not answered "
+            f"Worker {label} stopped because the broker at {address} has not answered "
             f"for broker_timeout_seconds = {options.broker_timeout_seconds:g}; {kept}. Start it again once the broker "
             "is reachable."
         )
-        self.local.log_broker_timeout(text)  # an uncaught SystemExit prints nothing
+        if self.is_leader:  # an uncaught SystemExit prints nothing
+            self.parts.log.error("broker.timed_out", learner=label, address=address, text=text)
         raise BrokerLostError(text)

@@ -46,6 +46,12 @@ class View:
     is_validation_due: bool = False
     stays_not_finite: bool = False
     """Whether the worker has computed NaN for too long."""
+    has_lost_broker: bool = False
+    """Whether `broker_timeout_seconds` has expired."""
+    has_left: bool = False
+    is_drained: bool = True
+    holds_final: bool | None = None
+    """The result of `Learner.load_final_weights`; None before that."""
 
     @property
     def num_peers(self) -> int:

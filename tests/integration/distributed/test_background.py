@@ -36,7 +36,7 @@ def train_during_a_slow_transfer(folder):
 
     with run(folder, overlap_steps=3) as arguments, (job := Job("fsdp")).join(**arguments):
         with mock.patch.object(Channel, "send", held):
-            while not job.learner.engine.session.group.rank.deltas._submitted and not job.learner.budget_reached:
+            while not job.learner.engine.session.access.rank.deltas._submitted and not job.learner.budget_reached:
                 job.train()
             before = job.values()
             job.train()
@@ -133,7 +133,7 @@ def close_learners(folder):
     with run(folder) as arguments:
         job = Job("fsdp")
         job.join(**arguments).start()
-        threads = job.learner.engine.session.group.calls.channel.connection._threads
+        threads = job.learner.engine.session.access.calls.channel.connection._threads
         job.train(5)
         dist.barrier()
         job.learner.close()

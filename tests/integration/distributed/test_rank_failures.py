@@ -56,7 +56,7 @@ def train(num_rounds):
         job.train(6, seed=sum(job.learner.name.encode()))
         while not job.learner.flush(1.0):
             pass
-    if job.learner.engine.local.is_started:  # only on the leader
+    if job.learner.engine.is_leader:  # only on the leader
         job.learner.engine.parts.checkpoints.wait()
     return job.learner.num_steps, job.learner.tokens
 

@@ -10,13 +10,13 @@ import torch
 from isles.proto.errors import BrokerLostError, ConfigError, UsageError
 from isles.proto.observability.logs import ListLogger
 from isles.workers.learner.environment import FROM_ENV, resolve_broker_timeout
-from isles.workers.learner.session import local
+from isles.workers.learner.session import leader
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("activity", ["training", "idle", "deterministic"])
 def test_a_learner_without_a_broker_checkpoints_and_stops(make_cluster, tmp_path, monkeypatch, activity):
-    monkeypatch.setattr(local, "LEAVE_SECONDS", 0.0)
+    monkeypatch.setattr(leader, "LEAVE_SECONDS", 0.0)
     cluster = make_cluster(is_deterministic=activity == "deterministic", overlap_steps=2.0)
     log, folder = ListLogger(), tmp_path / "own"
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=3600.0, log=log) as toy:

@@ -18,7 +18,7 @@ from isles.proto.transport.memory import MemoryClient
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.session import checkpoint_schedule, startup
 from isles.workers.learner.session.executor import SyncExecutor
-from isles.workers.learner.session.local import LocalSession
+from isles.workers.learner.session.leader import Leader
 
 
 def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: BaseException) -> None:
@@ -108,7 +108,7 @@ def test_interrupted_drain_checkpoints_all_work(cluster: Any, monkeypatch: pytes
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(CommThread, "start"), (SyncExecutor, "start"), (startup, "await_heads"), (LocalSession, "request_shards")],
+    [(CommThread, "start"), (SyncExecutor, "start"), (startup, "await_heads"), (Leader, "request_shards")],
     ids=lambda one: getattr(one, "__name__", one),
 )
 def test_interrupted_start_leaves_no_comm_thread(

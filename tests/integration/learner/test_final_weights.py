@@ -13,7 +13,7 @@ from isles.proto.messages import RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.comm import run_end
-from isles.workers.learner.session import local
+from isles.workers.learner.session import leader
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.long
@@ -99,7 +99,7 @@ def test_a_step_of_a_peer_may_outlast_the_drain_timeout(make_cluster, monkeypatc
     cluster, polls, poll = make_cluster(interval_steps=1000), Semaphore(0), run_end.PollRun
     clock = SkippingClock()
     monkeypatch.setattr(run_end, "PollRun", lambda: polls.release() or poll())
-    monkeypatch.setattr(local, "RunEnd", lambda *parts: run_end.RunEnd(*parts[:3], clock, parts[4]))
+    monkeypatch.setattr(leader, "RunEnd", lambda *parts: run_end.RunEnd(*parts[:3], clock, parts[4]))
     with (
         cluster.make("slow", budget=BUDGET) as slow,
         cluster.make(budget=BUDGET) as fast,

@@ -73,6 +73,10 @@ class Mailbox:
             self.failure = self.failure or failure
             self._condition.notify_all()
 
+    def raise_failure(self) -> None:
+        if self.failure is not None:
+            raise self.failure
+
     def abandon(self) -> None:
         """Fail in a forked child, where no event can arrive."""
         self.failure = UsageError(

@@ -111,6 +111,9 @@ class RunProgress:
             return False
         return self.counts_peers and not self._record.sync.is_deterministic and (self.workload or Workload()).is_due
 
+    def ignore_peers(self) -> None:
+        self.counts_peers = False
+
     def ends_loop(self) -> bool:
         """Return `budget_reached` to a script's loop, which must not end before its step has waited for the peers."""
         return self.budget_reached and not (self.was_short_at_step and self.is_peer_work_due)
@@ -124,6 +127,11 @@ class RunProgress:
     def is_training_over(self) -> bool:
         """Whether the budget is merged, or early stopping has ended the run."""
         return self.merged_progress >= 1.0 or self.is_stopped_early
+
+    @property
+    def is_finished(self) -> bool:
+        state = self._comm_thread.watch.state
+        return self.is_training_over or (state is not None and state.is_cut_short)
 
     @property
     def tokens_between_reports(self) -> float:

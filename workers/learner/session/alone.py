@@ -1,8 +1,8 @@
 """The session of a script that has no run. It trains as it would without isles, and nothing leaves the process."""
 
 import math
-from collections.abc import Sequence
 from functools import partial
+from statistics import mean
 
 from isles.proto.errors import ScriptError
 from isles.proto.messages import LOSS_METRIC
@@ -10,7 +10,7 @@ from isles.proto.observability.validation_marks import ValidationSchedule
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.privacy.ledger_places import ledger_places
 from isles.workers.learner.session.best_scores import BestScores
-from isles.workers.learner.session.interface import LearnerSession
+from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.offline import OfflineSession
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.saved_state import SavedState
@@ -21,8 +21,8 @@ from isles.workers.learner.sync.events import Reading
 class AloneSession(OfflineSession):
     """Counts towards the budget. `loaded` is the state from `Learner.load_state_dict`, if any."""
 
-    def __init__(self, options: Options, inner: LearnerSession, loaded: SavedState | None) -> None:
-        super().__init__(options, inner)
+    def __init__(self, options: Options, access: ModelAccess, loaded: SavedState | None) -> None:
+        super().__init__(options, access)
         self._loaded = loaded
         self._log = options.log or default_log(options.hello.id, "info")
         self._validations, self._validated_at = ValidationSchedule(), 0.0
@@ -45,7 +45,7 @@ class AloneSession(OfflineSession):
             "No run is configured, so this script trains alone, as it would without isles. To use several workers, "
             "start it with `isles up`, or set ISLES_WORKER__BROKER."
         )
-        self._on_leader(lambda _: self._log.info("script.alone", text=text))
+        self.call("log", lambda _: self._log.info("script.alone", text=text))
 
     def _open_ledger(self, privacy: PrivacyGuard) -> int:
         options, hello = self._options, self._options.hello
@@ -73,7 +73,8 @@ class AloneSession(OfflineSession):
         view = self.view
         view.work_done = work
         view.progress = view.merged_progress = min(1.0, work / view.budget["tokens"])
-        self._validations.see(view.progress, 0.0 if self._group else self._options.clock.now())  # ranks must agree
+        now = 0.0 if self.access.has_ranks else self._options.clock.now()  # ranks must agree
+        self._validations.see(view.progress, now)
         view.is_validation_due = self._validations.is_due
         if view.progress >= 1:
             self.finish()
@@ -83,21 +84,19 @@ class AloneSession(OfflineSession):
 
     def is_best(self, metric: str, score: float, *, greater_is_better: bool) -> bool:
         judge = partial(self._best.is_best, metric, score, lambda _: None, greater_is_better=greater_is_better)
-        return judge() if self._group is None else self._group.calls.channel.share_verdict(judge)
+        return self.access.share_verdict(judge)
 
     def begin_validation(self) -> None:
         self._validated_at = self._options.clock.now()
 
     def report_validation(self, reading: Reading) -> None:
-        def mean(losses: Sequence[float]) -> float:
-            return sum(losses) / len(losses)
-
         self._validations.note_validated(self._options.clock.now() - self._validated_at)
-        loss = self._on_leader(mean, lambda: reading[0].get(LOSS_METRIC, math.inf))
+        loss = self.call("validation report", mean, lambda: reading[0].get(LOSS_METRIC, math.inf))
         self.view.best_loss, self.view.is_validation_due = min(self.view.best_loss, loss), False
 
     def drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
-        if self._options.privacy is not None and not (self.has_left or self.stop_requested):
+        if self._options.privacy is not None and not (self.has_left or self.access.stop_requested):
             self._options.privacy.stop()
-        self.has_left, self.holds_final = True, self.view.is_finished if is_final_wanted else self.holds_final
+        view = self.view
+        view.has_left, view.holds_final = True, view.is_finished if is_final_wanted else view.holds_final
         return True

@@ -5,7 +5,6 @@ from functools import partial
 from typing import Any, Final
 
 import torch
-from torch.optim import Optimizer
 
 from isles.proto.client.progress import StallTimer
 from isles.proto.errors import (
@@ -19,7 +18,6 @@ from isles.proto.errors import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import ContributionId
-from isles.proto.runtime.clock import Clock
 from isles.workers.learner.checkpoint import Checkpoint
 from isles.workers.learner.comm.queues import Discard, DropPayload, FetchVersion
 from isles.workers.learner.comm.thread import CommThread
@@ -28,6 +26,7 @@ from isles.workers.learner.devices.pinned import has_streams
 from isles.workers.learner.devices.timeline import timeline_of
 from isles.workers.learner.distributed.shard_files import for_this_rank, restore_local_state
 from isles.workers.learner.optimizers.inner import InnerOptimizers
+from isles.workers.learner.session.options import Options
 from isles.workers.learner.sync.costs import Measure
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.sync.device_deltas import DeviceDeltas
@@ -71,29 +70,27 @@ class SyncExecutor:
 
     def __init__(
         self,
+        options: Options,
         machine: SyncStateMachine,
         flat: FlatModel,
-        optimizer: Optimizer | Sequence[Optimizer],
         tensors: ModelTensors,
-        *,
-        should_stop: Callable[[], bool],
-        clock: Clock,
+        parts: Parts | None,
+        poll_stop: Callable[[], bool],
         log: Logger,
-        check_model: Callable[[], None] = lambda: None,
-        parts: Parts | None = None,
     ) -> None:
         """Set up the executor. Checkpoints keep the buffers, local parameters and averages of `tensors`.
 
-        `should_stop` ends waits. `check_model` runs before the model is read or written, and raises
-        ManifestError if it has changed. Without `parts`, the host does all arithmetic.
+        Without `parts`, the host does all arithmetic. `poll_stop` ends waits.
         """
+        self._options = options
         self._machine = machine
         self.flat = flat
-        self._optimizers = InnerOptimizers(optimizer)
-        self._check_model = check_model
+        self._optimizers = InnerOptimizers(options.optimizers)
+        self._check_model = options.checks.before_checkpoint
         self._tensors = tensors
-        self._should_stop = should_stop
-        self._clock = clock
+        self._poll_stop = poll_stop
+        self._has_lost_broker = False
+        self._clock = clock = options.clock
         self._log = log
         self.deltas = DeltaBuffers(flat, machine.sync) if parts is None else DeviceDeltas(flat, machine.sync, parts)
         self.timeline = timeline_of(flat.device if parts is None else parts.own.device, clock)
@@ -117,6 +114,15 @@ class SyncExecutor:
         """Remove the optimizer hooks. Idempotent; instructions are still executed afterwards."""
         self._optimizers.close()
 
+    def has_lost_broker(self) -> bool:
+        """Return whether `broker_timeout_seconds` has expired. It stays true, since it may have cut a wait short."""
+        self._has_lost_broker |= self.comm_thread.watch.silent_seconds >= self._options.broker_timeout_seconds
+        return self._has_lost_broker
+
+    def should_stop(self) -> bool:
+        """Return whether a wait during training must end."""
+        return self._poll_stop() or self.has_lost_broker()
+
     # ----------------------------------------------------------------------------------------------------------- events
 
     def dispatch_events(self) -> None:
@@ -124,8 +130,7 @@ class SyncExecutor:
 
         The state counts as inconsistent meanwhile: an interrupt would lose events, so no checkpoint may follow it.
         """
-        if self.comm_thread.mailbox.failure is not None:
-            raise self.comm_thread.mailbox.failure
+        self.comm_thread.mailbox.raise_failure()
         was_inconsistent, self.is_inconsistent = self.is_inconsistent, True
         for event in self.comm_thread.mailbox.take():
             if isinstance(event, PayloadEncoded | PayloadFailed):
@@ -190,7 +195,7 @@ class SyncExecutor:
         if not self._awaited:
             return
         timer = StallTimer(self._await_seconds, self._clock.now, self.comm_thread.traffic.moved)
-        while self._awaited and not self._should_stop():
+        while self._awaited and not self.should_stop():
             self._wait(timer, f"the version with this worker's contribution to fragment {min(self._awaited)}")
             self.dispatch_events()
             self._awaited.clear()
@@ -200,7 +205,7 @@ class SyncExecutor:
         """Wait for an event or a stop request. Raises UnreachableError once the timer expires."""
         while not self.comm_thread.mailbox.wait(min(SLICE_SECONDS, timer.left())):
             if timer.left() > 0:
-                if self._should_stop():
+                if self.should_stop():
                     return
                 continue
             raise UnreachableError(

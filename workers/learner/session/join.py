@@ -62,7 +62,7 @@ from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.learner.comm.thread import LOST_SECONDS
-from isles.workers.learner.session.components import Components
+from isles.workers.learner.session.leader import Leader
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.tensors.flat import FlatModel
@@ -85,8 +85,6 @@ class Joined:
     welcome: Welcome
     record: RunRecord
     manifest: Manifest
-    tensors: ModelTensors
-    """The model's tensors under the manifest's names."""
 
     @property
     def is_staggered(self) -> bool:
@@ -192,7 +190,7 @@ class Joiner:
         clock = self._options.clock
         self._progress = JoinProgress("uploading the parameters", count, traffic, clock, self._progress_log)
         try:
-            flat = self._access.flatten(self._tensors, manifest)
+            flat = self._access.flatten(manifest)
             return offer_first_version(flat, new_run.record(manifest), self._ask)
         finally:
             self._progress = None
@@ -237,7 +235,7 @@ class Joiner:
                 "private data, or by an earlier release. Start a new run to weigh the sites."
             )
             self._log.warning("sites.unweighted", text=text)
-        return Joined(welcome, record, manifest, tensors)
+        return Joined(welcome, record, manifest)
 
     # --------------------------------------------------------------------------------------------------------- waiting
 
@@ -301,13 +299,11 @@ class Joiner:
         return None
 
 
-def await_heads(
-    options: Options, parts: Components, heads: Sequence[Head], should_stop: Callable[[], bool], log: Logger
-) -> None:
+def await_heads(leader: Leader, heads: Sequence[Head]) -> None:
     """Apply versions until the learner holds `heads`. Raises UnreachableError on a stall or a stop request."""
-    machine, comm_thread, traffic = parts.machine, parts.comm_thread, parts.comm_thread.traffic
-    address, timeout_seconds = options.route.address, options.join_timeout_seconds
-    progress = JoinProgress("downloading the parameters", len(heads), traffic, options.clock, log)
+    options, machine, comm_thread = leader.options, leader.machine, leader.comm_thread
+    address, timeout_seconds, traffic = options.route.address, options.join_timeout_seconds, comm_thread.traffic
+    progress = JoinProgress("downloading the parameters", len(heads), traffic, options.clock, leader.progress_log)
     moved = traffic.meter(JOIN_COPIES_MAX * blob_bytes_bound(comm_thread.num_values))
     timer = StallTimer(timeout_seconds, options.clock.now, lambda: (progress.num_done, moved()))
 
@@ -317,7 +313,7 @@ def await_heads(
 
     # A resumed deterministic run applies newer versions at fixed steps.
     while not machine.is_ready or (missing() and not machine.sync.is_deterministic):
-        if should_stop():
+        if leader.access.poll_stop():
             comm_thread.stop(leave_seconds=LEAVE_SECONDS)
             raise UnreachableError(f"stopped before the parameters had arrived from the broker at {address}")
         if (left := timer.left()) <= 0:
@@ -326,7 +322,7 @@ def await_heads(
                 f"{timeout_seconds:g} s ({len(missing())} of {len(heads)} fragments are missing). {traffic.advice}"
             )
         comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
-        parts.executor.process_pending()
+        leader.executor.process_pending()
         progress.num_done = len(heads) - len(missing())
         progress.log_if_due()
 

@@ -84,6 +84,8 @@ class Options:
     """Whether the step that reaches the budget waits for the others' work, because no `BudgetDriver` ends the loop."""
     wanted_budget: Callable[[Budget, RunRecord], Budget] = lambda own, _: own
     """Maps the worker's own budget, and the run that it has joined, to the budget that this run would need."""
+    shares_thread: Callable[[], bool] = bool
+    """Set by the engine, to read `StepGate.is_thread_shared`."""
     planned_steps: StepCount | None = None
     """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
     epoch_steps: int = 0

@@ -8,7 +8,6 @@ from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.pacer import Pacer
-from isles.workers.learner.session.shared_thread import ThreadUse
 from isles.workers.learner.sync.counters import Counters
 from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.sync.non_finite import NonFiniteWatch
@@ -51,7 +50,6 @@ class OwnProgress:
         """See `Learner.seconds_blocked`."""
         self.seconds_waited = 0.0
         """See `Learner.seconds_waited`. It grows during a wait, which shows the broker that this thread is alive."""
-        self.thread = ThreadUse()
         self._seconds_idle = 0.0
         self._unpaced = Counters()
         self._short_run = ShortRunWatch(options.planned_steps)
@@ -131,7 +129,7 @@ class OwnProgress:
     def message(self) -> Progress:
         """Build the PROGRESS message. Runs on the communication thread."""
         progress = self.counters.progress(is_draining=self._machine.is_draining, unmerged=self._machine.unmerged)
-        if self.pacer is not None and not self.thread.is_shared:
+        if self.pacer is not None and not self._options.shares_thread():
             progress = progress.changed(
                 step_seconds=max(progress.step_seconds, self.pacer.step_seconds),  # a first wait is then no stall
                 unpaced_step_seconds=max(0.0, self._unpaced.step_seconds),
@@ -154,7 +152,7 @@ class OwnProgress:
     def _timing(self) -> Timing:
         waited = self.seconds_waited if self._privacy is None else self.seconds_waited // 1  # which hides step times
         return Timing(
-            can_wait=not self.thread.is_shared,
+            can_wait=not self._options.shares_thread(),
             step_seconds=self.counters.recent_step_seconds,
             round_seconds=self._machine.rounds.round_seconds,
             trained_seconds=max(0.0, self.counters.seconds),

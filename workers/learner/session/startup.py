@@ -15,7 +15,7 @@ from isles.proto.messages import Report
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.logs import Logger, identify, make_logger
-from isles.proto.run.features import AUTO_INTERVAL
+from isles.proto.run.features import AUTO_INTERVAL, PRIVATE_SITES
 from isles.proto.run.manifest import summarize_roles
 from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.learner.checkpoint import (
@@ -32,6 +32,7 @@ from isles.workers.learner.checks.local_training import START_OVER, check_traini
 from isles.workers.learner.comm.fingerprints import ONE_WORKER_ONLY, check_corpus, check_script
 from isles.workers.learner.comm.learner_id import acquire_identity
 from isles.workers.learner.comm.next_run import NextRun
+from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_progress import RunProgress, warn_if_ignored
 from isles.workers.learner.comm.run_record import read_status
 from isles.workers.learner.comm.script_fingerprints import script_fingerprints
@@ -42,12 +43,14 @@ from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.privacy.ledger_places import ledger_places
 from isles.workers.learner.seeding import worker_seed
+from isles.workers.learner.session.best_scores import BestScores
 from isles.workers.learner.session.checkpoint_schedule import DEFAULT_SECONDS, CheckpointSchedule
-from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.join import Joined, Joiner, await_heads, check_learner_times, with_origin
+from isles.workers.learner.session.leader import Leader
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
+from isles.workers.learner.session.pacer import Pacer
 from isles.workers.learner.session.progress import OwnProgress
 from isles.workers.learner.session.saved_state import SavedState
 from isles.workers.learner.session.validation import SiteValidation
@@ -55,7 +58,7 @@ from isles.workers.learner.sync.delta_buffers import CachedVersion
 from isles.workers.learner.sync.events import Instruction, RolledBack, Welcomed, log_rolled_back
 from isles.workers.learner.sync.fragment_state import predates_rollback
 from isles.workers.learner.sync.state_machine import SyncStateMachine
-from isles.workers.learner.telemetry import Reporter
+from isles.workers.learner.telemetry import MetricWindow, Reporter
 from isles.workers.learner.tensors.inspection import check_optimizer
 from isles.workers.learner.tensors.local_tensors import check_patterns
 from isles.workers.learner.tensors.names import entry_names
@@ -119,11 +122,10 @@ class Startup:
         self._hello = options.hello
         if not options.hello.id:
             self._hello = options.hello.model_copy(update={"id": identity.name, "rejoin": identity.rejoin})
-        self.log = options.log or default_log(self._name)
-        """The learner's logger."""
-        identify(self.log, region=self._hello.region)
-        HOP_FAILURES.log_with(self.log.warning)
-        self.progress_log = options.log or default_log(self._name, "info")
+        self._log = options.log or default_log(self._name)
+        identify(self._log, region=self._hello.region)
+        HOP_FAILURES.log_with(self._log.warning)
+        self._progress_log = options.log or default_log(self._name, "info")
         if options.privacy is not None:
             self._open_ledger(options.privacy, identity)
         self._connection: Connection
@@ -135,11 +137,11 @@ class Startup:
         key_name = "" if key is None or options.connect is not None else read_client_key(key).name
         is_named = bool(options.hello.id)
         places = ledger_places(identity, key_name, options.hello.region, privacy.num_examples, is_named=is_named)
-        places.announce(privacy.open(places), self._name, self.progress_log)
+        places.announce(privacy.open(places), self._name, self._progress_log)
         self._hello = self._hello.changed(privacy=privacy.report())
 
-    def join(self, should_stop: Callable[[], bool]) -> Components:
-        """Join or start the run, and build the components. `should_stop` ends their waits during training."""
+    def join(self, metrics: MetricWindow) -> Leader:
+        """Join or start the run, and build the components."""
         options, access, folder = self._options, self._access, self._folder
         if folder is not None:
             check_folder(folder)
@@ -156,47 +158,50 @@ class Startup:
         found |= dict.fromkeys(found.keys() & ONE_WORKER_ONLY.keys(), self._name)
         self._hello = self._hello.changed(fingerprints=found)
         self._connection = self._connect()
-        self._connection.warnings = LinkWarnings("worker", self.log, options.clock.now())
+        self._connection.warnings = LinkWarnings("worker", self._log, options.clock.now())
         if folder is not None:
             self._connection.cache = BlobCache(folder / "joining")
         try:
-            joiner = Joiner(options, access, self._connection, tensors, self.log, self.progress_log, resumes, folder)
+            joiner = Joiner(options, access, self._connection, tensors, self._log, self._progress_log, resumes, folder)
             self._joined = joiner.join()
             declare(DataUse.PRIVATE if options.has_private_data(self._joined.record) else DataUse.SHARED)
             self._check_settings()
             self._report_script()
-            return self._build(should_stop)
+            return self._build(metrics)
         except BaseException:
             self._connection.close()
             raise
 
-    def start(self, parts: Components) -> None:
+    def start(self, leader: Leader) -> None:
         """Start the threads and hooks, and wait for the versions that were newest when this learner joined."""
         options, joined = self._options, self._joined
         if options.privacy is not None:
-            options.privacy.start(parts.machine.num_steps, parts.run_progress.ends_loop)
-            parts.run_progress.is_site_spent = options.privacy.is_spent
-        parts.comm_thread.watch.scaling = joined.welcome.scaling
-        parts.comm_thread.watch.validates_for_site = joined.welcome.validates_for_site
-        parts.comm_thread.watch.best_scores = joined.welcome.best_scores
-        parts.comm_thread.start()
-        parts.executor.start()
-        await_heads(options, parts, joined.welcome.heads, self._access.poll_stop, self.progress_log)
+            options.privacy.start(leader.machine.num_steps, leader.run_progress.ends_loop)
+            leader.run_progress.is_site_spent = options.privacy.is_spent
+        if PRIVATE_SITES in joined.record.features:
+            leader.own_progress.pacer = Pacer(
+                leader.read_pace, self._access.poll_stop, options.clock, self._progress_log
+            )
+        leader.comm_thread.start()
+        leader.executor.start()
+        await_heads(leader, joined.welcome.heads)
         if self._connection.cache is not None:
             self._connection.cache.delete()
-        parts.own_progress.restart_step_timer()
-        parts.checkpoints.start()
+        leader.own_progress.restart_step_timer()
+        leader.checkpoints.start()
         if options.local_tensors and self._folder is not None and not self._has_checkpoint:
-            parts.checkpoints.write(is_last=True)  # so that a restart without one proves a loss
-            parts.checkpoints.wait()
+            leader.checkpoints.write(is_last=True)  # so that a restart without one proves a loss
+            leader.checkpoints.wait()
             (self._folder / START_OVER).unlink(missing_ok=True)
-        fields = {"versions": parts.machine.versions, "progress": round(parts.run_progress.progress, 4)}
-        identify(self.log, run=joined.record.run)
-        self.log.info("learner.joined", learner=self._name, region=self._hello.region, **fields)
-        self.log.info("model.described", learner=self._name, **summarize_roles(joined.manifest))
+        fields = {"versions": leader.machine.versions, "progress": round(leader.run_progress.progress, 4)}
+        identify(self._log, run=joined.record.run)
+        self._log.info("learner.joined", learner=self._name, region=self._hello.region, **fields)
+        self._log.info("model.described", learner=self._name, **summarize_roles(joined.manifest))
+        if options.num_shards:
+            leader.request_shards(RequestShards(options.num_shards, {}))
 
     def _connect(self) -> Connection:
-        options, log, hello = self._options, self.log, with_origin(self._hello, self._folder)
+        options, log, hello = self._options, self._log, with_origin(self._hello, self._folder)
         if self._loaded is not None and not hello.store:
             hello = hello.model_copy(update={"run": hello.run or self._loaded.run, "store": self._loaded.store})
         if options.connect is not None:
@@ -215,13 +220,13 @@ class Startup:
             "drain_timeout": options.drain_timeout_seconds,
             "checkpoint": self._checkpoint_seconds,
         }
-        check_learner_times(self._joined, times, self.log)
+        check_learner_times(self._joined, times, self._log)
         check_script(record, self._hello.fingerprints)
         if not options.has_private_data(record):
             check_corpus(record, options.corpus_digest)
         if options.new_run is not None:
             warn_if_ignored(
-                options.wanted_budget(options.new_run.budget, record), record, options.route.broker, self.log
+                options.wanted_budget(options.new_run.budget, record), record, options.route.broker, self._log
             )
 
     def _report_script(self) -> None:
@@ -234,17 +239,17 @@ class Startup:
             if settings:
                 self._connection.ask(Report(name="", value=0.0, settings=settings))
 
-    def _build(self, should_stop: Callable[[], bool]) -> Components:
+    def _build(self, metrics: MetricWindow) -> Leader:
         """Build the components, restoring the parts of the checkpoint that agree with the broker's ledger."""
         options, joined, record = self._options, self._joined, self._joined.record
-        reporter = Reporter(options.model, self._name, self.log, options.clock.now())
+        reporter = Reporter(options.model, self._name, self._log, options.clock.now())
         checkpoint = self._read_checkpoint()
         self._has_checkpoint = checkpoint is not None
         counted = checkpoint or self._loaded
         num_steps, tokens = self._newest_counters(counted)
         is_restored_by_script = checkpoint is None and (self._loaded is not None or options.is_resumed_by_script)
         if options.local_tensors and not is_restored_by_script:
-            check_training_is_kept(self._name, checkpoint, joined.welcome.rows, self._folder, self.log)
+            check_training_is_kept(self._name, checkpoint, joined.welcome.rows, self._folder, self._log)
         instructions: list[Instruction] = []
         if is_abandoned := self._may_predate_rollback(checkpoint):
             checkpoint = None  # only its counters and data position still hold
@@ -266,7 +271,7 @@ class Startup:
             instructions += machine.handle(RolledBack(record.rollbacks[-1].versions), options.clock.now())
         if self._folder is not None:
             options.checks.use_folder(self._folder, joined.welcome.store)
-        executor = self._access.bind(joined.tensors, joined.manifest, machine, should_stop, self.log)
+        executor = self._access.bind(joined.manifest, machine, self._log)
         executor.deltas.use_features(record.features, joined.manifest)
         if checkpoint is not None:
             executor.restore(checkpoint)
@@ -286,7 +291,7 @@ class Startup:
             shards=joined.welcome.shards,
             progress=own_progress.message,
             clock=options.clock,
-            log=self.log,
+            log=self._log,
             check_model=options.checks.find_suspects,
             ordered_set=lambda: options.checks.ordered_set,
             features=record.features,
@@ -294,17 +299,27 @@ class Startup:
             older=None if checkpoint is None else self._older_versions(checkpoint),
         )
         executor.execute(instructions)
-        return Components(
-            store=joined.welcome.store,
-            tensors=joined.tensors,
+        watch, welcome = executor.comm_thread.watch, joined.welcome
+        watch.scaling, watch.best_scores = welcome.scaling, welcome.best_scores
+        watch.validates_for_site = welcome.validates_for_site
+        validation = SiteValidation(options, executor, record, self._name, self._log)
+        may_send = (validation.is_reported or not options.has_private_data(record)) and not validation.is_withheld
+        return Leader(
+            options=options,
+            access=self._access,
+            log=self._log,
+            progress_log=self._progress_log,
+            store=welcome.store,
+            metrics=metrics,
             data_seed=worker_seed(record, self._name, machine.num_steps, is_private=True),
             machine=machine,
             executor=executor,
             comm_thread=executor.comm_thread,
-            run_progress=RunProgress(record, machine, executor.comm_thread, own_progress.counters, self.log),
+            run_progress=RunProgress(record, machine, executor.comm_thread, own_progress.counters, self._log),
             own_progress=own_progress,
             checkpoints=self._schedule_checkpoints(machine, executor, own_progress),
-            validation=SiteValidation(options, executor, record, self._name, self.log),
+            validation=validation,
+            best_scores=BestScores(executor.comm_thread if may_send else None, self._folder, welcome.store),
         )
 
     def _older_versions(self, checkpoint: Checkpoint) -> dict[int, CachedVersion]:
@@ -335,7 +350,7 @@ class Startup:
             learner=self._name,
             run=record.run,
             manifest_digest=record.manifest_digest,
-            log=self.log,
+            log=self._log,
             has_local_tensors=bool(self._options.local_tensors),
         )
         if checkpoint is not None:  # which may be from an earlier release, or from before a rollback
@@ -386,5 +401,5 @@ class Startup:
 
         writer = None
         if folder is not None:
-            writer = CheckpointWriter(folder, learner=name, clock=clock, log=self.log, is_private=is_private)
+            writer = CheckpointWriter(folder, learner=name, clock=clock, log=self._log, is_private=is_private)
         return CheckpointSchedule(writer, capture, self._checkpoint_seconds, clock, may_wait, counters)

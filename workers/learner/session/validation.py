@@ -63,10 +63,6 @@ class SiteValidation:
         self._comm_thread.is_validating = True
         self._options.has_validated = not self._options.private_data
 
-    def end(self) -> None:
-        """Note that the validation is over, whether or not it succeeded."""
-        self._comm_thread.is_validating = False
-
     def finish(self, readings: Sequence[Reading]) -> None:
         """Log and report the mean of the ranks' metrics."""
         seconds = self._options.clock.now() - self._begun_at

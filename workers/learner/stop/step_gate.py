@@ -38,19 +38,22 @@ class StepGate:
         """Whether the model holds the global parameters, while the worker's own wait in host memory."""
         self.has_ranks = False
         """Whether the learner can leave only together with other ranks."""
+        self.is_thread_shared = False
+        """Whether another learner used the thread of the last call. Neither may wait then, which would stop both."""
         self._model, self._optimizers = model, optimizers
         self._leave: Leave | None = None
         self._lock = threading.RLock()
         self._calls: list[None] = []
         """One item for each running call. A list, because `pop` is atomic without the lock."""
         self._hooks = ExitStack()
-        self._thread = threading.current_thread()
+        self.thread = threading.current_thread()
         self._is_leaving = self._has_stepped = self._sees_steps = self._was_training = False
 
     def __enter__(self) -> None:
         with self._lock:
             self._calls.append(None)
-            self._thread = threading.current_thread()
+            self.thread = thread = threading.current_thread()
+        self.is_thread_shared = any(gate.thread is thread for gate in open_gates() if gate is not self)
 
     def __exit__(self, *_: object) -> None:
         self._calls.pop()
@@ -58,7 +61,7 @@ class StepGate:
     def open(self, name: str, leave: Leave, *, has_ranks: bool) -> None:
         """Begin to follow a learner that has joined its run."""
         self.name, self._leave, self.has_ranks = name, leave, has_ranks
-        self._thread, self._is_leaving, self._was_training = threading.current_thread(), False, self._model.training
+        self.thread, self._is_leaving, self._was_training = threading.current_thread(), False, self._model.training
         self._hooks = Subscriber(before=self._before_step).follow(nested_optimizers(self._optimizers))
         _OPEN[self] = None
 
@@ -69,7 +72,7 @@ class StepGate:
     def begin_leaving(self) -> None:
         """Record that the calling thread drains or closes the learner. No step follows."""
         with self._lock:
-            self._is_leaving, self._thread = True, threading.current_thread()
+            self._is_leaving, self.thread = True, threading.current_thread()
         self._hooks.close()
 
     def close(self) -> None:
@@ -84,7 +87,7 @@ class StepGate:
     @property
     def is_on_this_thread(self) -> bool:
         """Whether no other thread is left to take the learner's next step."""
-        return self._thread is threading.current_thread() or not self._thread.is_alive()
+        return self.thread is threading.current_thread() or not self.thread.is_alive()
 
     @property
     def is_at_rest(self) -> bool:

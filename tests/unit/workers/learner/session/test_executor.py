@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -63,10 +64,8 @@ class Incarnation:
             num_steps=0 if kept is None else kept.num_steps,
         )
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
-        clock, log = ManualClock(), SilentLogger()
-        self.executor = SyncExecutor(
-            self.machine, self.flat, optimizer, tensors, should_stop=lambda: False, clock=clock, log=log
-        )
+        options = Mock(optimizers=[optimizer], clock=ManualClock())
+        self.executor = SyncExecutor(options, self.machine, self.flat, tensors, None, lambda: False, SilentLogger())
         comm_thread: Any = OnePayload({} if kept is None else dict(kept.payloads))
         self.executor.comm_thread = comm_thread
         self.payloads = comm_thread.payloads
