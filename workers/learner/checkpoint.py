@@ -346,13 +346,7 @@ def read_checkpoint(
         if index is None:
             return None
         _check_owner(path, index, learner=learner, run=run, manifest_digest=manifest_digest)
-        try:
-            return _read_content(folder, index)
-        except DamagedCheckpointError:
-            newer = read_index(path)
-            if newer is None or newer.tensors_file == index.tensors_file:
-                raise
-            return _read_content(folder, newer)  # the previous process has just finished its last write
+        return _read_newest(folder, index, partial(_read_content, folder))
     except DamagedCheckpointError as error:
         if has_local_tensors:
             raise ConfigError(
@@ -393,17 +387,23 @@ def origin_of(folder: Path) -> tuple[str, str]:
 
 def read_anchors(folder: Path) -> tuple[CheckpointIndex, dict[int, torch.Tensor]]:
     """Map the verified global parameters of a checkpoint, even while its worker runs. Raises DamagedCheckpointError."""
-    index = read_index(folder / INDEX_NAME)
-    while index is not None:
-        try:
-            tensors, _ = _read_tensors(folder, index.tensors_file, index.tensors_digest)
-        except DamagedCheckpointError:
-            failed, index = index.tensors_file, read_index(folder / INDEX_NAME)
-            if index is None or index.tensors_file == failed:
-                raise
-        else:
-            return index, _assemble(index, tensors).anchors
-    raise DamagedCheckpointError(f"it has no {INDEX_NAME}")
+
+    def read(index: CheckpointIndex) -> tuple[CheckpointIndex, dict[int, torch.Tensor]]:
+        return index, _assemble(index, _read_tensors(folder, index.tensors_file, index.tensors_digest)[0]).anchors
+
+    if (index := read_index(folder / INDEX_NAME)) is None:
+        raise DamagedCheckpointError(f"it has no {INDEX_NAME}")
+    return _read_newest(folder, index, read)
+
+
+def _read_newest[Content](folder: Path, index: CheckpointIndex, read: Callable[[CheckpointIndex], Content]) -> Content:
+    """Read the files of an index, or those of a newer one if another process has just finished a write."""
+    try:
+        return read(index)
+    except DamagedCheckpointError:
+        if (newer := read_index(folder / INDEX_NAME)) is None or newer.tensors_file == index.tensors_file:
+            raise
+    return _read_newest(folder, newer, read)
 
 
 def read_record(folder: Path) -> SavedRecord | None:

@@ -302,7 +302,7 @@ class Engine:
     def request_steps(self, ask: AskSteps) -> None:
         """Ask the broker for step numbers. The answer appears in `view.step_block`."""
         if self.is_leader:
-            self.parts.comm_thread.submit(ask)
+            self.parts.comm_thread.request_steps(ask)
 
     def offer_sample(self, sample: dict[str, str]) -> None:
         """Have the next shard request carry this sample of the data, and fetch `first_sample`."""

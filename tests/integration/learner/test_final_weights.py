@@ -13,6 +13,7 @@ from isles.proto.messages import RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.comm import run_end
+from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.session import leader
 from support.wait import WAIT_SECONDS, until
 
@@ -55,8 +56,8 @@ def warnings_of(log):
 
 def on_wait(monkeypatch):
     """Return an event that is set once a drained learner has asked the broker whether the model is final."""
-    is_waiting, poll = Event(), run_end.PollRun
-    monkeypatch.setattr(run_end, "PollRun", lambda: is_waiting.set() or poll())
+    is_waiting, poll = Event(), CommThread.poll_run
+    monkeypatch.setattr(CommThread, "poll_run", lambda thread: is_waiting.set() or poll(thread))
     return is_waiting
 
 
@@ -96,9 +97,9 @@ def test_final_weights_wait_for_a_slow_peer(make_cluster, monkeypatch):
 
 @pytest.mark.parametrize("is_hung", [False, True])
 def test_a_step_of_a_peer_may_outlast_the_drain_timeout(make_cluster, monkeypatch, is_hung):
-    cluster, polls, poll = make_cluster(interval_steps=1000), Semaphore(0), run_end.PollRun
+    cluster, polls, poll = make_cluster(interval_steps=1000), Semaphore(0), CommThread.poll_run
     clock = SkippingClock()
-    monkeypatch.setattr(run_end, "PollRun", lambda: polls.release() or poll())
+    monkeypatch.setattr(CommThread, "poll_run", lambda thread: polls.release() or poll(thread))
     monkeypatch.setattr(leader, "RunEnd", lambda *parts: run_end.RunEnd(*parts[:3], clock, parts[4]))
     with (
         cluster.make("slow", budget=BUDGET) as slow,

@@ -1,4 +1,4 @@
-"""Events from the communication thread to the training thread, and commands in the other direction.
+"""Events from the communication thread to the training thread, and the request for data shards.
 
 The mailbox stays bounded when one side is slow. A newer version or sync request replaces the previous one of its
 fragment, and other events concern the fragment's single open contribution.
@@ -6,16 +6,12 @@ fragment, and other events concern the fragment's single open contribution.
 
 import threading
 from collections.abc import Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
 
 from isles.proto.errors import UsageError
-from isles.proto.messages import AskSteps, Message, ShardGroup
-from isles.proto.run.ids import ContributionId
+from isles.proto.messages import ShardGroup
 from isles.workers.learner.devices.fork_safety import abandon_after_fork
-from isles.workers.learner.sync.delta_buffers import Taken
 from isles.workers.learner.sync.events import Event, LeadLimited, StepTimesReported, SyncRequested, VersionArrived
-from isles.workers.learner.sync.parts import Quantised
 
 
 class Mailbox:
@@ -120,27 +116,6 @@ class Mailbox:
 
 
 @dataclass(frozen=True, slots=True)
-class DropPayload:
-    """Drop the payload of a closed contribution."""
-
-    id: ContributionId
-
-
-@dataclass(frozen=True, slots=True)
-class Discard:
-    """Free a large vector, which takes half as long as filling it."""
-
-    held: object
-
-
-@dataclass(frozen=True, slots=True)
-class FetchVersion:
-    """Fetch the fragment's newest version and this learner's contribution status."""
-
-    fragment: int
-
-
-@dataclass(frozen=True, slots=True)
 class RequestShards:
     """Return some data shards and lease others, to hold `num_wanted`."""
 
@@ -149,41 +124,3 @@ class RequestShards:
     num_shards: int = 0
     """Shard count of the data set; 0 = the broker's setting."""
     groups: tuple[ShardGroup, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class ReportProgress:
-    """Send the counters now instead of with the next heartbeat."""
-
-
-@dataclass(frozen=True, slots=True)
-class Request:
-    """Send a message until it is answered, in place of an unanswered one of its type and metric."""
-
-    message: Message
-    answer: Future[Message]
-
-
-@dataclass(frozen=True, slots=True)
-class PollRun:
-    """Send the counters now, and ask for the newest versions and the run's state."""
-
-
-@dataclass(frozen=True, slots=True)
-class LeaveRun:
-    """Send the final counters and LEAVE, then stop."""
-
-
-Command = (
-    Taken
-    | Quantised
-    | Discard
-    | DropPayload
-    | FetchVersion
-    | RequestShards
-    | AskSteps
-    | ReportProgress
-    | Request
-    | PollRun
-    | LeaveRun
-)

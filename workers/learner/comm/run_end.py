@@ -9,7 +9,6 @@ from isles.proto.observability.logs import Logger
 from isles.proto.rules.sizing import blob_bytes_bound
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock
-from isles.workers.learner.comm.queues import PollRun
 from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.state_machine import SyncStateMachine
@@ -67,7 +66,7 @@ class RunEnd:
                 return self._give_up(is_timeout=left <= 0)
             if clock.now() >= poll_at:
                 poll_at = clock.now() + POLL_SECONDS
-                comm_thread.submit(PollRun())
+                comm_thread.poll_run()
             comm_thread.mailbox.wait(min(left, poll_at - clock.now()))
             apply()
         return True

@@ -1,9 +1,9 @@
 """The communication thread owns a learner's connection, so that transfers overlap with training.
 
     training thread          communication thread                         broker
-    submit(Taken)       ->   delta -> payload -> OFFER, retried      ->
+    contribute(delta)   ->   delta -> payload -> OFFER, retried      ->
     mailbox.take()      <-   replies, sync requests, built versions  <-   notifications, versions, chunks
-    submit(others)      ->   PROGRESS heartbeats, polls of the heads ->
+    report(), ...       ->   PROGRESS heartbeats, polls of the heads ->
 
 An unreachable broker, a slow link or a dead outer affects only this thread. A third thread encodes and decodes, so
 heartbeats are on time for a model of any size.
@@ -65,17 +65,7 @@ from isles.proto.run.record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.comm.delta_encoding import Encoded, encode_delta
 from isles.workers.learner.comm.fingerprints import conflict_error
-from isles.workers.learner.comm.queues import (
-    Command,
-    DropPayload,
-    FetchVersion,
-    LeaveRun,
-    Mailbox,
-    PollRun,
-    ReportProgress,
-    Request,
-    RequestShards,
-)
+from isles.workers.learner.comm.queues import Mailbox, RequestShards
 from isles.workers.learner.comm.reporter import Reporter
 from isles.workers.learner.comm.run_watch import RunWatch
 from isles.workers.learner.comm.version_builder import BuiltVersion, VersionBuilder
@@ -116,7 +106,7 @@ def _topic(message: Message) -> tuple[type, str]:
 
 
 class CommThread:
-    """A learner's network thread. Other threads use `start`, `stop`, `submit` and the public attributes."""
+    """A learner's network thread. Other threads use its public members. No method but `stop` blocks."""
 
     def __init__(  # noqa: PLR0915 - one statement per attribute
         self,
@@ -198,16 +188,17 @@ class CommThread:
         self._progress = progress
         self._clock = clock
         self._log = log
-        self._commands: SimpleQueue[Command] = SimpleQueue()
-        self._contributing: deque[Taken | Quantised | DropPayload] = deque()
-        """Commands that keep their order behind a contribution that a GPU has not finished."""
+        self._commands: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._contributing: deque[Taken | Quantised | ContributionId] = deque()
+        """Deltas and closed contributions, which keep their order behind a delta that a GPU has not finished."""
         self._arrived: deque[ClientEvent] = deque()
         """Connection events that are not handled yet."""
         self._worker = worker or ThreadPoolExecutor(1, thread_name_prefix=f"comm_thread-{learner}-work")
         held = {**(older or {}), **deltas.held}
         own = flat.initial_reader(held)
         self._versions = VersionBuilder(connection, flat.num_values, log, held, own=own, work=self._work)
-        self._requests: dict[tuple[type, str], Request] = {}
+        self._requests: dict[tuple[type, str], tuple[Message, Future[Message]]] = {}
+        """Topic -> the unanswered `request` and its answer."""
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""
         self._settled: dict[int, ContributionId] = {}
@@ -238,16 +229,42 @@ class CommThread:
         """Start the thread, which then owns the connection."""
         self._thread.start()
 
-    def submit(self, command: Command, *, is_urgent: bool = True) -> None:
-        """Queue a command without blocking. A non-urgent one runs with the next command or heartbeat."""
-        self._commands.put(command)
-        if is_urgent:
-            self._connection.wake()
+    def contribute(self, delta: Taken | Quantised) -> None:
+        """Encode and offer a pending delta."""
+        self._submit(partial(self._queue_contribution, delta))
+
+    def drop_payload(self, closed: ContributionId) -> None:
+        """Drop the payload of a closed contribution, along with the next command or heartbeat."""
+        self._commands.put(partial(self._queue_contribution, closed))
+
+    def discard(self, held: object) -> None:
+        """Free a large vector, which takes half as long as filling it."""
+        self._submit(lambda: held)
+
+    def fetch_version(self, fragment: int) -> None:
+        """Fetch the fragment's newest version and this learner's contribution status."""
+        self._submit(partial(self._versions.want, fragment))
+
+    def request_shards(self, request: RequestShards) -> None:
+        self._submit(partial(self._replace_shard_request, request))
+
+    def request_steps(self, ask: AskSteps) -> None:
+        self._submit(partial(self._connection.ask, ask))
+
+    def report(self) -> None:
+        """Send the counters now instead of with the next heartbeat."""
+        self._submit(self._reporter.send)
+
+    def poll_run(self) -> None:
+        """Send the counters now, and ask for the newest versions and the run's state."""
+        self.report()
+        self._submit(self._ask_heads)
 
     def request(self, message: Message) -> Future[Message]:
-        """Queue a `Request`, and return its answer."""
-        self.submit(request := Request(message, Future()))
-        return request.answer
+        """Send a message until it is answered, in place of an unanswered one of its type and metric."""
+        answer = Future[Message]()
+        self._submit(partial(self._send_request, message, answer))
+        return answer
 
     def stop(self, *, leave_seconds: float = 0.0) -> None:
         """Stop the thread, after trying for up to `leave_seconds` to send LEAVE."""
@@ -256,11 +273,15 @@ class CommThread:
         if not self._thread.is_alive():
             return
         if leave_seconds > 0:
-            self.submit(LeaveRun())
+            self._submit(self._leave)
             self._thread.join(leave_seconds)
         self._is_stopping = True
         self._connection.wake()
         self._thread.join(STOP_SECONDS)
+
+    def _submit(self, command: Callable[[], object]) -> None:
+        self._commands.put(command)
+        self._connection.wake()
 
     # ------------------------------------------------------------------------------------------------------ the thread
 
@@ -320,46 +341,38 @@ class CommThread:
     def _run_commands(self) -> None:
         """Run the commands that are queued now. Later ones wait for the next turn, or they could prevent polling."""
         for _ in range(self._commands.qsize()):
-            command = self._commands.get_nowait()  # only this thread takes commands
-            match command:
-                case Taken() | Quantised() | DropPayload():
-                    self._contributing.append(command)
-                    self._contribute()
-                case FetchVersion():
-                    self._versions.want(command.fragment)
-                case RequestShards():
-                    self._shard_request = command
-                    self._returning.update(command.returned)
-                    self._ask_shards()
-                case AskSteps():
-                    self._connection.ask(command)
-                case ReportProgress():
-                    self._reporter.send()
-                case Request():
-                    self._send_request(command)
-                case PollRun():
-                    self._reporter.send()
-                    self._ask_heads()
-                case LeaveRun():
-                    self._reporter.send()
-                    self._connection.ask(Leave(untrained=self.untrained))
+            self._commands.get_nowait()()  # only this thread takes commands
         self._contribute()
 
-    def _send_request(self, request: Request) -> None:
-        if (earlier := self._requests.get(_topic(request.message))) is not None:
-            self._connection.client.forget(lambda ask: ask is earlier.message)
-        self._requests[_topic(request.message)] = request
-        self._connection.ask(request.message)
+    def _replace_shard_request(self, request: RequestShards) -> None:
+        self._shard_request = request
+        self._returning.update(request.returned)
+        self._ask_shards()
+
+    def _send_request(self, message: Message, answer: Future[Message]) -> None:
+        if (earlier := self._requests.get(_topic(message))) is not None:
+            self._connection.client.forget(lambda ask: ask is earlier[0])
+        self._requests[_topic(message)] = message, answer
+        self._connection.ask(message)
+
+    def _leave(self) -> None:
+        """Send the final counters and LEAVE, whose answer stops the thread."""
+        self._reporter.send()
+        self._connection.ask(Leave(untrained=self.untrained))
 
     # ---------------------------------------------------------------------------------------------------- contributing
+
+    def _queue_contribution(self, command: Taken | Quantised | ContributionId) -> None:
+        self._contributing.append(command)
+        self._contribute()
 
     def _contribute(self) -> None:
         while self._contributing:
             if isinstance(command := self._contributing[0], Quantised) and not command.is_ready:
                 return
             self._contributing.popleft()
-            if isinstance(command, DropPayload):
-                self._forget(command.id)
+            if isinstance(command, ContributionId):
+                self._forget(command)
             else:
                 self._encode(command)
 
@@ -485,8 +498,10 @@ class CommThread:
             self._versions.want(hint.fragment)
 
     def _handle_reply(self, ask: Message, reply: Message) -> None:
-        if (request := self._requests.get(_topic(ask))) is not None and request.message is ask:
-            self._requests.pop(_topic(ask)).answer.set_result(reply)
+        if (request := self._requests.get(_topic(ask))) is not None and request[0] is ask:
+            self._requests.pop(_topic(ask))[1].set_result(reply)
+        if isinstance(reply, Heads | ShardsLeased | StepsGranted | Alive):  # which only the home broker sends
+            self._reporter.unanswered_since, self.is_connected = None, True
         match ask, reply:
             case Offer(), Expired() | Merged() | Rejected():
                 self.mailbox.post(reply)
@@ -496,14 +511,12 @@ class CommThread:
             case Offer(), Error():
                 self._handle_offer_error(ask, reply)
             case AskHeads(), Heads():
-                self._reporter.unanswered_since, self.is_connected = None, True
                 self.watch.see_heads(reply, self._clock.now())
                 self._compare(reply.heads, reply.rows)
             case Shards(), ShardsLeased():
                 self._handle_shards(ask, reply)
             case AskSteps(), StepsGranted():
                 self.step_block = ask.serial, reply
-                self._reporter.unanswered_since, self.is_connected = None, True
             case Progress(), Alive():
                 self._handle_alive(ask, reply)
             case Leave(), Done():
@@ -518,7 +531,6 @@ class CommThread:
             shard: cursor for shard, cursor in self._returning.items() if ask.returned.get(shard) != cursor
         }
         self._set_shards(reply.shards)
-        self._reporter.unanswered_since, self.is_connected = None, True
         request = self._shard_request
         if not self._returning and (ask.num_wanted, ask.groups) == (request.num_wanted, request.groups):
             self.answered_request = request
@@ -527,7 +539,6 @@ class CommThread:
         if alive.draw_conflict:
             raise conflict_error(self._learner, alive.draw_conflict, self._ordered_set())
         self._reporter.see_answer(report, alive)
-        self._reporter.unanswered_since, self.is_connected = None, True
         self.watch.see_state(alive.run_state)
         self.watch.validates_for_site = alive.validates_for_site
         self.watch.pace, self.watch.best_scores = alive.pace, alive.best_scores

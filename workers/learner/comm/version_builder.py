@@ -9,12 +9,13 @@ NEW_VERSION and a reply may overtake each other. The contribution status in NEW_
 newer than in any reply with an older head, and no newer than in one with the same head.
 """
 
+import operator
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final, Protocol
+from typing import Any, Final
 
 import torch
 
@@ -39,18 +40,6 @@ joining while keeping a fast link busy."""
 BEHIND_VERSIONS_MIN: Final = 4
 BEHIND_SECONDS_MIN: Final = 10.0
 """Fewer versions, or a shorter download, may show a pause and not a slow link."""
-
-
-class Work(Protocol):
-    """Runs a CPU-heavy call on any thread."""
-
-    def __call__[Result](self, call: Callable[[], Result], /) -> Result:
-        """Block until `call` is done, and return its result or raise its error."""
-
-
-def run_inline[Result](call: Callable[[], Result], /) -> Result:
-    """Run `call` on the caller's thread."""
-    return call()
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,10 +115,10 @@ class VersionBuilder:
         held: Mapping[int, CachedVersion],
         *,
         own: Callable[[int], torch.Tensor | None] | None = None,
-        work: Work = run_inline,
+        work: Callable[[Callable[[], Any]], Any] = operator.call,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Set up the builder with each fragment's size and cached version. `work` runs the decoding.
+        """Set up the builder with each fragment's size and cached version. `work` runs the decoding on any thread.
 
         `own` returns a copy of a fragment's initial local weights. It is called only while no version is cached.
         """
@@ -276,13 +265,9 @@ class VersionBuilder:
         begin, own = reply.snapshot, self._own
         if begin is None or begin.version > 0 or track.held is not None or own is None:
             return None
-        digest = begin.parameters_digest
-
-        def find() -> torch.Tensor | None:
-            values = own(track.fragment)
-            return values if values is not None and parameters_digest(values) == digest else None
-
-        return self._work(find)
+        values: torch.Tensor | None = self._work(lambda: own(track.fragment))
+        is_equal = values is not None and self._work(lambda: parameters_digest(values)) == begin.parameters_digest
+        return values if is_equal else None
 
     @staticmethod
     def _chain(track: _Track, ask: AskVersion, reply: VersionReply) -> _UpdateChain | None:

@@ -19,7 +19,6 @@ from isles.proto.errors import (
 from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import ContributionId
 from isles.workers.learner.checkpoint import Checkpoint
-from isles.workers.learner.comm.queues import Discard, DropPayload, FetchVersion
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.pinned import has_streams
@@ -234,10 +233,10 @@ class SyncExecutor:
                     self._reset(instruction)
                     is_non_finite |= instruction.is_not_finite
                 case AskVersion(fragment=fragment):
-                    self.comm_thread.submit(FetchVersion(fragment))
+                    self.comm_thread.fetch_version(fragment)
                 case ForgetPayload(id=closed):
                     self.comm_thread.mailbox.open_fragments.discard(closed.fragment)
-                    self.comm_thread.submit(DropPayload(closed), is_urgent=False)
+                    self.comm_thread.drop_payload(closed)
                 case Await(fragment=fragment):
                     self._awaited.add(fragment)
                 case Log(level=level, event=event, fields=fields):
@@ -265,14 +264,14 @@ class SyncExecutor:
         taken = self.deltas.take(instruction, self.comm_thread.codec_of(instruction.fragment))
         self._encoding.add(instruction.id)
         self.comm_thread.mailbox.open_fragments.add(instruction.fragment)
-        self.comm_thread.submit(taken)
+        self.comm_thread.contribute(taken)
 
     def _apply(self, instruction: ApplyVersion) -> None:
         """Move the live parameters toward the newest version that the communication thread has built."""
         with self._optimizers.following(self.flat.parameters(instruction.fragment)):
             unneeded = self.deltas.follow(instruction.fragment, is_own=instruction.subtract is not None)
         if 4 * self.flat.num_values[instruction.fragment] >= MAPPED_BYTES_MIN:
-            self.comm_thread.submit(Discard(unneeded))
+            self.comm_thread.discard(unneeded)
 
     def _reset(self, instruction: Reset) -> None:
         self.comm_thread.estimate = None  # it counts the work that is discarded here

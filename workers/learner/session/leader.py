@@ -198,7 +198,7 @@ class Leader:
     def request_shards(self, request: RequestShards) -> None:
         self.machine.release_shards(request.returned)
         self.shard_request = request
-        self.comm_thread.submit(request)
+        self.comm_thread.request_shards(request)
 
     # ------------------------------------------------------------------------------------------------------- validation
 

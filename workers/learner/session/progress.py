@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 
 from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, Progress, Timing
-from isles.workers.learner.comm.queues import ReportProgress
 from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.session.options import Options
@@ -123,7 +122,7 @@ class OwnProgress:
         """Make the communication thread send `message` now, and warn if the run has proved too short."""
         self._report_at_tokens = self.tokens + run.tokens_between_reports
         self._reported_faults = self._present_faults
-        comm_thread.submit(ReportProgress())
+        comm_thread.report()
         run.warn_if_short(self._short_run, self.scale_max)
 
     def message(self) -> Progress:

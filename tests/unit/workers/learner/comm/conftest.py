@@ -118,8 +118,8 @@ class Harness:
             worker=InlineExecutor(),
         )
 
-    def submit(self, command: Any) -> None:
-        self.comm_thread.submit(command)
+    def submit(self, method: Callable[..., None], *arguments: Any) -> None:
+        method(self.comm_thread, *arguments)
         self.comm_thread._run_commands()
 
     def answer(self, ask: Message, reply: Message) -> None:
@@ -145,7 +145,7 @@ class Harness:
     def encode(self, theta: torch.Tensor, fragment: int = 0, tokens: int = 30, number: int = 1) -> None:
         instruction = SubmitDelta(fragment, ID._replace(fragment=fragment, number=number), 3, tokens, 3, 1.5, {4: 9})
         delta = PendingDelta(torch.zeros(self.flat.num_values[fragment]))
-        self.submit(Taken(instruction, self.comm_thread.codec_of(fragment), delta, theta))
+        self.submit(CommThread.contribute, Taken(instruction, self.comm_thread.codec_of(fragment), delta, theta))
 
 
 @pytest.fixture

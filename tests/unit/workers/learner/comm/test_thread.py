@@ -49,7 +49,8 @@ from isles.proto.runtime.clock import ManualClock
 from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers.learner.comm.global_parameters import parameters_digest
-from isles.workers.learner.comm.queues import DropPayload, FetchVersion, LeaveRun, ReportProgress, RequestShards
+from isles.workers.learner.comm.queues import RequestShards
+from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.events import (
     PayloadEncoded,
     PayloadFailed,
@@ -129,16 +130,16 @@ def test_dropped_offer_is_not_retried(harness: Any) -> None:
     harness.encode(torch.ones(harness.flat.num_values[0]))
     (offer,) = harness.connection.take(Offer)
     harness.answer(offer, Error(code="internal", text="a mistake"))
-    harness.submit(DropPayload(ID))
+    harness.submit(CommThread.drop_payload, ID)
     harness.pass_time(20.0)
     assert harness.connection.take(Offer) == []
     assert harness.comm_thread.payloads == {}
 
 
 def test_non_urgent_command_does_not_wake_the_thread(harness: Any) -> None:
-    harness.comm_thread.submit(DropPayload(ID), is_urgent=False)
+    harness.comm_thread.drop_payload(ID)
     assert harness.connection.num_wakes == 0
-    harness.comm_thread.submit(FetchVersion(0))
+    harness.comm_thread.fetch_version(0)
     assert harness.connection.num_wakes == 1
 
 
@@ -227,7 +228,7 @@ def test_rejection_status_is_fetched_until_delivered(harness: Any) -> None:
 
 def deliver_own_version(harness: Any, meanwhile: Callable[[], None] = lambda: None) -> torch.Tensor:
     """Deliver version 4, which merges this learner's contribution. Return the delta of an all-zero model."""
-    harness.submit(FetchVersion(0))
+    harness.submit(CommThread.fetch_version, 0)
     (ask,) = harness.connection.take(AskVersion)
     meanwhile()
     update = encode("int8", torch.ones(harness.flat.num_values[0]))
@@ -253,7 +254,7 @@ def test_merged_contribution_is_subtracted_from_the_delta(make_harness: Any) -> 
 def test_contribution_dropped_during_a_build_is_not_subtracted(make_harness: Any) -> None:
     count = make_harness().flat.num_values[0]
     harness = make_harness(payloads={ID: encode("int8", torch.ones(count))})
-    delta = deliver_own_version(harness, lambda: harness.comm_thread.submit(DropPayload(ID), is_urgent=False))
+    delta = deliver_own_version(harness, lambda: harness.comm_thread.drop_payload(ID))
     assert torch.equal(delta, torch.zeros(count))
 
 
@@ -362,7 +363,7 @@ def test_private_work_never_overtakes_the_report_of_its_steps(harness):
 
 def test_draws_are_sent_until_they_are_answered_and_again_in_a_new_session(harness):
     def report():
-        harness.submit(ReportProgress())
+        harness.submit(CommThread.report)
         return harness.connection.take(Progress)[0]
 
     draws, later = Draws(batches=(1,)), Draws(batches=(1, 2))
@@ -493,7 +494,7 @@ def test_a_refusal_ends_the_learner(harness: Any, code: str, error: type[Excepti
 
 
 def test_shards_are_asked_for_again_while_there_are_fewer_than_wanted(harness: Any) -> None:
-    harness.submit(RequestShards(2, {9: 4}))
+    harness.submit(CommThread.request_shards, RequestShards(2, {9: 4}))
     (ask,) = harness.connection.take(Shards)
     assert (ask.num_wanted, ask.returned) == (2, {9: 4})
     harness.answer(ask, ShardsLeased(shards={1: 0}))
@@ -506,7 +507,7 @@ def test_shards_are_asked_for_again_while_there_are_fewer_than_wanted(harness: A
 
 
 def test_lost_shard_leases_are_requested_again(harness: Any) -> None:
-    harness.submit(RequestShards(2, {}))
+    harness.submit(CommThread.request_shards, RequestShards(2, {}))
     harness.answer(harness.connection.take(Shards)[0], ShardsLeased(shards={1: 0, 2: 5}))
     harness.answer(Progress(), Alive(has_lost_shards=True))
     (ask,) = harness.connection.take(Shards)
@@ -515,12 +516,12 @@ def test_lost_shard_leases_are_requested_again(harness: Any) -> None:
 
 
 def test_returned_shards_are_repeated_until_acknowledged(harness: Any) -> None:
-    harness.submit(RequestShards(2, {9: 4}))
-    harness.submit(RequestShards(2, {8: 1}))
+    harness.submit(CommThread.request_shards, RequestShards(2, {9: 4}))
+    harness.submit(CommThread.request_shards, RequestShards(2, {8: 1}))
     first, second = harness.connection.take(Shards)
     assert (first.returned, second.returned) == ({9: 4}, {9: 4, 8: 1})
     harness.answer(second, ShardsLeased(shards={1: 0}))
-    harness.submit(RequestShards(2, {}))
+    harness.submit(CommThread.request_shards, RequestShards(2, {}))
     assert harness.connection.take(Shards) == [Shards(num_wanted=2)]
 
 
@@ -529,14 +530,14 @@ def test_requests_do_not_accumulate_during_an_outage(make_harness: Any) -> None:
     connection = Connection(Hello(role="worker", id="us-0", incarnation="aaaaaaaa"), broker.connect(), ManualClock())
     harness = make_harness(connection=connection)
     for _ in range(100):
-        harness.submit(RequestShards(2, {}))
-        harness.submit(FetchVersion(0))
+        harness.submit(CommThread.request_shards, RequestShards(2, {}))
+        harness.submit(CommThread.fetch_version, 0)
         harness.pass_time(10.0)
     assert len(connection.client._asked) == 4  # shards, version, heads, progress
 
 
 def test_leaving_sends_the_last_counters_and_stops_the_thread(harness: Any) -> None:
-    harness.submit(LeaveRun())
+    harness.submit(CommThread._leave)
     assert [type(message) for message in harness.connection.asked] == [Progress, Leave]
     harness.answer(harness.connection.asked[-1], Done())
     assert harness.comm_thread._is_stopping
@@ -561,12 +562,12 @@ def test_replies_are_handled_while_commands_keep_arriving(harness: Any) -> None:
         nonlocal commands_left
         if commands_left:
             commands_left -= 1
-            comm_thread.submit(ReportProgress())
+            comm_thread.report()
         return Progress(steps=7)
 
     comm_thread._progress = report_and_get_another_command
     connection.poll = lambda _: [Answered(Leave(), Done())]  # ends the loop
-    comm_thread.submit(ReportProgress())
+    comm_thread.report()
     comm_thread._run()
     assert connection.is_closed
     assert commands_left == 98, "one command and one heartbeat come before the first poll"

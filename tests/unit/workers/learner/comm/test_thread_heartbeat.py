@@ -40,7 +40,6 @@ from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers.learner.comm.global_parameters import parameters_digest
-from isles.workers.learner.comm.queues import FetchVersion
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
@@ -192,7 +191,7 @@ def harness() -> Iterator[Harness]:
 def submit_delta(harness: Harness) -> None:
     instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
     delta, theta = PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)
-    harness.comm_thread.submit(Taken(instruction, harness.comm_thread.codec_of(0), delta, theta))
+    harness.comm_thread.contribute(Taken(instruction, harness.comm_thread.codec_of(0), delta, theta))
 
 
 def test_heartbeats_continue_during_encoding(harness: Harness) -> None:
@@ -206,7 +205,7 @@ def test_heartbeats_continue_during_encoding(harness: Harness) -> None:
 
 
 def test_heartbeats_continue_while_a_version_is_built_and_subtracted(harness: Harness) -> None:
-    harness.comm_thread.submit(FetchVersion(0))
+    harness.comm_thread.fetch_version(0)
     arrivals: list[Any] = []
 
     def has_arrived() -> bool:

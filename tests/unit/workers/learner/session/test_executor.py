@@ -40,9 +40,11 @@ class OnePayload:
     def codec_of(self, fragment):
         return "int8"
 
-    def submit(self, instruction: Any, *, is_urgent: bool = True) -> None:
-        if isinstance(instruction, Taken):
-            self.payloads[instruction.take.id] = encode("int8", instruction.delta.contribution(instruction.theta))
+    def contribute(self, taken: Taken) -> None:
+        self.payloads[taken.take.id] = encode("int8", taken.delta.contribution(taken.theta))
+
+    def fetch_version(self, fragment: int) -> None: ...
+    def drop_payload(self, closed: ContributionId) -> None: ...
 
 
 class Incarnation:
