@@ -73,12 +73,6 @@ def resolve_route(broker: str | Route | FromEnv, key: Path | FromEnv | None) -> 
     return Route(route.broker, key_file, route.relay)
 
 
-def default_checkpoint_dir() -> Path | None:
-    """Return the environment's checkpoint folder. Unlike a worker, a `Learner` writes no files unless asked to."""
-    settings = worker_settings("checkpoint_dir")
-    return settings.checkpoint_dir if settings.model_fields_set else None
-
-
 def resolve_broker_timeout(seconds: float | FromEnv) -> float:
     """Return the limit on training without a broker, which is infinite for 0. Raises ConfigError if it is invalid."""
     if isinstance(seconds, FromEnv):

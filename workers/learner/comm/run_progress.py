@@ -136,14 +136,16 @@ class RunProgress:
     @property
     def tokens_between_reports(self) -> float:
         """How often to report between heartbeats: in a short run, one heartbeat is a large fraction of the budget."""
-        estimate = self._comm_thread.estimate
-        num_reports = REPORTS_PER_BUDGET * (1 + (estimate.workload.num_peers if estimate else 0))
-        return (self.record.budget.tokens or math.inf) / num_reports
+        return (self.record.budget.tokens or math.inf) / (REPORTS_PER_BUDGET * self._num_learners)
+
+    @property
+    def _num_learners(self) -> int:
+        return 1 + (workload.num_peers if (workload := self.workload) else 0)
 
     def guess_outage_steps(self, step_tokens: int) -> int:
         """Return the limit in an outage for learners of equal speed. The broker may fail before it has seen a step."""
-        record, estimate = self.record, self._comm_thread.estimate
-        share = math.ceil((record.budget.tokens or 0) / (1 + (estimate.workload.num_peers if estimate else 0)))
+        record = self.record
+        share = math.ceil((record.budget.tokens or 0) / self._num_learners)
         run = RunShape(record.sync, record.features, share, record.min_rounds, bool(record.bandwidth_mbit))
         speeds = {"own": Speed(0.0, step_tokens, Timing(can_wait=True), SyncCosts())}
         return plan_rounds(run, speeds, RoundPlan()).outage_steps.get("own", 0)
@@ -153,10 +155,9 @@ class RunProgress:
 
         Sites are left out: their budget may grow as they join, and their batch size may be part of a privacy budget.
         """
-        estimate = self._comm_thread.estimate
-        if estimate is None or PRIVATE_SITES in self._record.features:
+        if self.workload is None or PRIVATE_SITES in self._record.features:
             return
-        if count := watch.poll(self.record.budget, self._counters, 1 + estimate.workload.num_peers, scale_max):
+        if count := watch.poll(self.record.budget, self._counters, self._num_learners, scale_max):
             self._log.warning("steps.few", num_steps=count.num_steps, text=count.warning)
 
     def _tokens_uncounted(self, record: RunRecord, estimate: Estimate | None) -> float:

@@ -1,1 +1,1 @@
-"""The implementation of `Learner`: its sessions for one process and for several ranks, and their components."""
+"""The implementation of `Learner`: its sessions with and without a broker, and their components."""

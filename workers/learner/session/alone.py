@@ -8,13 +8,12 @@ from isles.proto.errors import ScriptError
 from isles.proto.messages import LOSS_METRIC
 from isles.proto.observability.validation_marks import ValidationSchedule
 from isles.workers.learner.privacy.guard import PrivacyGuard
-from isles.workers.learner.privacy.ledger_places import ledger_places
 from isles.workers.learner.session.best_scores import BestScores
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.offline import OfflineSession
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.saved_state import SavedState
-from isles.workers.learner.session.startup import default_log, lock_identity
+from isles.workers.learner.session.startup import default_log, lock_identity, open_ledger
 from isles.workers.learner.sync.events import Reading
 
 
@@ -48,10 +47,8 @@ class AloneSession(OfflineSession):
         self.call("log", lambda _: self._log.info("script.alone", text=text))
 
     def _open_ledger(self, privacy: PrivacyGuard) -> int:
-        options, hello = self._options, self._options.hello
-        identity = self._resources.enter_context(lock_identity(options, options.should_stop))
-        places = ledger_places(identity, "", hello.region, privacy.num_examples, is_named=bool(hello.id))
-        places.announce(privacy.open(places), identity.name, self._log)
+        identity = self._resources.enter_context(lock_identity(self._options, self._options.should_stop))
+        open_ledger(self._options, privacy, identity, self._log)
         return 0 if self._loaded is None else self._loaded.num_steps
 
     def _after_step(self, now: float) -> None:

@@ -18,7 +18,9 @@ from isles.proto.errors import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.checkpoint import Checkpoint
+from isles.workers.learner.comm.run_record import SLICE_SECONDS
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.pinned import has_streams
@@ -55,8 +57,6 @@ from isles.workers.learner.tensors.local_tensors import check_finite
 
 AWAIT_SECONDS: Final = 120.0
 """Longest wait without progress for a due version or an encoding; far longer than a healthy round."""
-SLICE_SECONDS: Final = 0.2
-"""Longest wait between checks for a stop request."""
 MAPPED_BYTES_MIN: Final = 32 << 20
 """From this size, freed memory always returns to the system, so another thread frees it."""
 
@@ -85,7 +85,7 @@ class SyncExecutor:
         self._machine = machine
         self.flat = flat
         self._optimizers = InnerOptimizers(options.optimizers)
-        self._check_model = options.checks.before_checkpoint
+        self._check_model: Callable[[], None] = options.checks.before_checkpoint
         self._tensors = tensors
         self._poll_stop = poll_stop
         self._has_lost_broker = False
@@ -326,14 +326,14 @@ class SyncExecutor:
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 
-    def capture_checkpoint(
-        self, learner: str, incarnation: str, run: str, manifest_digest: str, tokens: int, *, is_last: bool = False
-    ) -> Checkpoint | None:
+    def capture_checkpoint(self, record: RunRecord, store: str, tokens: int, *, is_last: bool) -> Checkpoint | None:
         """Copy the learner's state. Return None while a payload is being encoded; retry at the next boundary.
 
         New contributions are held until then, so a retry soon succeeds. The last checkpoint, and those of a
         deterministic run, wait for the encoding instead. It may overwrite the tensors of the previous checkpoint.
         """
+        if self.is_inconsistent:
+            return None
         if self._encoding:
             self.dispatch_events()
         timer = StallTimer(self._await_seconds, self._clock.now, lambda: len(self._encoding))
@@ -357,10 +357,12 @@ class SyncExecutor:
                 kept.update(found)
         residuals = {fragment: delta.residual for fragment, delta in deltas.items() if delta.residual is not None}
         return Checkpoint(
-            learner=learner,
-            run=run,
-            manifest_digest=manifest_digest,
-            incarnation=incarnation,
+            learner=self._machine.learner,
+            run=record.run,
+            store=store,
+            record=self.comm_thread.watch.updated(record),
+            manifest_digest=record.manifest_digest,
+            incarnation=self._options.hello.incarnation,
             num_steps=self._machine.num_steps,
             tokens=tokens,
             cursor=dict(self._machine.cursor),

@@ -4,7 +4,7 @@ The first INIT wins atomically. Later learners adopt the run record and the stor
 never replace an existing run's parameters.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -13,7 +13,6 @@ from isles.proto.client.connection import ClientEvent, Connection, raise_if_refu
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Notified, Welcomed, as_error
 from isles.proto.codec.torch_codec import encode_state
-from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.errors import (
     EXPORT_FIRST,
     KEEP_LEDGER,
@@ -30,7 +29,6 @@ from isles.proto.messages import (
     AskStatus,
     BlobRef,
     Head,
-    Hello,
     Init,
     Initialised,
     Message,
@@ -53,7 +51,6 @@ from isles.proto.run.script_differences import script_alert
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.quantities import counted
-from isles.workers.learner.checkpoint import origin_of
 from isles.workers.learner.comm.fingerprints import check_fingerprints, model_fingerprints
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.join_progress import JoinProgress
@@ -61,7 +58,6 @@ from isles.workers.learner.comm.labels import check_labels, stated_labels
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
-from isles.workers.learner.comm.thread import LOST_SECONDS
 from isles.workers.learner.session.leader import Leader
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
@@ -343,25 +339,6 @@ def _mismatch_advice(record: RunRecord, manifest: Manifest, specs: list[TensorSp
 
 def _is_start(event: ClientEvent) -> bool:
     return isinstance(event, Notified) and event.hint.kind == "initialised"
-
-
-def with_origin(hello: Hello, checkpoint_dir: Path | None) -> Hello:
-    """Add the checkpoint's run and store to a HELLO, so that a broker with another store refuses it.
-
-    A checkpoint of a differently named run is ignored here; `read_checkpoint` reports it.
-    """
-    run, store = ("", "") if checkpoint_dir is None else origin_of(checkpoint_dir)
-    return hello.model_copy(update={"run": run, "store": store}) if store and hello.run in ("", run) else hello
-
-
-def check_learner_times(joined: Joined, own: Mapping[str, float], log: Logger) -> None:
-    """Check this learner's timeouts, in seconds, against those of the run and broker, and log them once.
-
-    Raises ConfigError if they are incompatible.
-    """
-    told = times_of("sync", joined.record.sync) | broker_timeouts(joined.welcome.limits)
-    named = {f"worker.{name}_seconds": seconds for name, seconds in own.items()}
-    check_times(told | named | {"learner.lost_seconds": LOST_SECONDS}, log)
 
 
 def check_new_run(new_run: NewRun, manifest: Manifest, ask: Callable[..., Message], log: Logger) -> bool:

@@ -279,7 +279,8 @@ class Leader:
 
     def _await_merge(self, total_seconds: float | None, *, is_final_wanted: bool) -> bool:
         """Submit all work and wait until it is merged. Return whether the final versions were wanted and are held."""
-        clock, limit = self.options.clock, self.options.drain_limit(total_seconds)
+        clock = self.options.clock
+        limit = self.options.drain_timeout_seconds if total_seconds is None else total_seconds
         machine, executor, comm_thread = self.machine, self.executor, self.comm_thread
         begun, is_saved = clock.now(), False
         deadline = begun + (math.inf if total_seconds is None else total_seconds)

@@ -20,11 +20,7 @@ from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.comm.new_run import NewRun
-from isles.workers.learner.environment import (
-    FromEnv,
-    default_checkpoint_dir,
-    worker_settings,
-)
+from isles.workers.learner.environment import FromEnv, worker_settings
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.sync.short_run import StepCount
 
@@ -95,10 +91,6 @@ class Options:
         """Return whether this learner or its run says so. Nothing about its rows may then leave the site."""
         return self.private_data or record.has_private_data
 
-    def drain_limit(self, total_seconds: float | None) -> float:
-        """Return the longest wait without progress in a drain that may take `total_seconds`."""
-        return self.drain_timeout_seconds if total_seconds is None else total_seconds
-
 
 def check_names(**names: str | None) -> None:
     """Raise ConfigError if one of these arguments is given and is not a valid name."""
@@ -119,9 +111,10 @@ def site_size(argument: str, count: object, *, private_data: bool) -> int:
 
 
 def resolve_checkpoint_dir(folder: Path | str | FromEnv | None) -> Path | None:
-    """Return the checkpoint folder, or None for no checkpoints."""
+    """Return the checkpoint folder, or None. Unlike a worker, a `Learner` writes no files unless asked to."""
     if isinstance(folder, FromEnv):
-        return default_checkpoint_dir()
+        settings = worker_settings("checkpoint_dir")
+        return settings.checkpoint_dir if settings.model_fields_set else None
     return None if folder is None else Path(folder)
 
 

@@ -11,6 +11,7 @@ from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.config.loader import variable_name
+from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.messages import Report
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
@@ -37,7 +38,7 @@ from isles.workers.learner.comm.run_progress import RunProgress, warn_if_ignored
 from isles.workers.learner.comm.run_record import read_status
 from isles.workers.learner.comm.script_fingerprints import script_fingerprints
 from isles.workers.learner.comm.script_settings import script_settings
-from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.comm.thread import LOST_SECONDS, CommThread
 from isles.workers.learner.environment import worker_settings
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.privacy.guard import PrivacyGuard
@@ -46,7 +47,7 @@ from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.session.best_scores import BestScores
 from isles.workers.learner.session.checkpoint_schedule import DEFAULT_SECONDS, CheckpointSchedule
 from isles.workers.learner.session.executor import SyncExecutor
-from isles.workers.learner.session.join import Joined, Joiner, await_heads, check_learner_times, with_origin
+from isles.workers.learner.session.join import Joined, Joiner, await_heads
 from isles.workers.learner.session.leader import Leader
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
@@ -98,6 +99,14 @@ def default_log(name: str, level: str = "") -> Logger:
     return make_logger("worker", name or "worker", file=Path(file) if file else None, level=level)
 
 
+def open_ledger(options: Options, privacy: PrivacyGuard, identity: IdentityLock, log: Logger) -> None:
+    """Open the guard with this site's ledger, and log where that is."""
+    key, hello = options.route.key, options.hello
+    key_name = "" if key is None or options.connect is not None else read_client_key(key).name
+    places = ledger_places(identity, key_name, hello.region, privacy.num_examples, is_named=bool(hello.id))
+    places.announce(privacy.open(places), identity.name, log)
+
+
 class Startup:
     """One attempt to join. Call `join`, keep its components so that they can be closed, and then call `start`.
 
@@ -127,18 +136,11 @@ class Startup:
         HOP_FAILURES.log_with(self._log.warning)
         self._progress_log = options.log or default_log(self._name, "info")
         if options.privacy is not None:
-            self._open_ledger(options.privacy, identity)
+            open_ledger(options, options.privacy, identity, self._progress_log)
+            self._hello = self._hello.changed(privacy=options.privacy.report())
         self._connection: Connection
         self._joined: Joined
         self._has_checkpoint = False
-
-    def _open_ledger(self, privacy: PrivacyGuard, identity: IdentityLock) -> None:
-        options, key = self._options, self._options.route.key
-        key_name = "" if key is None or options.connect is not None else read_client_key(key).name
-        is_named = bool(options.hello.id)
-        places = ledger_places(identity, key_name, options.hello.region, privacy.num_examples, is_named=is_named)
-        places.announce(privacy.open(places), self._name, self._progress_log)
-        self._hello = self._hello.changed(privacy=privacy.report())
 
     def join(self, metrics: MetricWindow) -> Leader:
         """Join or start the run, and build the components."""
@@ -151,13 +153,14 @@ class Startup:
         check_patterns(
             options.local_tensors, [*tensors.names, *entry_names(options.model)], has_shared_parameters=is_shared
         )
-        resumes = self._loaded.run if self._loaded else "" if folder is None else origin_of(folder)[0]
+        run, store = ("", "") if folder is None else origin_of(folder)
+        resumes = self._loaded.run if self._loaded else run
         check_optimizer(options.model, *options.optimizers)
         found = script_fingerprints(options.model, options.optimizers, options.local_tensors, options.tokenizer)
         found |= options.schedule
         found |= dict.fromkeys(found.keys() & ONE_WORKER_ONLY.keys(), self._name)
         self._hello = self._hello.changed(fingerprints=found)
-        self._connection = self._connect()
+        self._connection = self._connect(run, store)
         self._connection.warnings = LinkWarnings("worker", self._log, options.clock.now())
         if folder is not None:
             self._connection.cache = BlobCache(folder / "joining")
@@ -200,8 +203,11 @@ class Startup:
         if options.num_shards:
             leader.request_shards(RequestShards(options.num_shards, {}))
 
-    def _connect(self) -> Connection:
-        options, log, hello = self._options, self._log, with_origin(self._hello, self._folder)
+    def _connect(self, run: str, store: str) -> Connection:
+        """Name the checkpoint's run and store in HELLO, so that a broker with another store refuses it."""
+        options, log, hello = self._options, self._log, self._hello
+        if store and hello.run in ("", run):  # `read_checkpoint` reports one of a differently named run
+            hello = hello.model_copy(update={"run": run, "store": store})
         if self._loaded is not None and not hello.store:
             hello = hello.model_copy(update={"run": hello.run or self._loaded.run, "store": self._loaded.store})
         if options.connect is not None:
@@ -216,11 +222,12 @@ class Startup:
         """Compare this learner's timeouts, script, data and budget with those of the run."""
         options, record = self._options, self._joined.record
         times = {
-            "join_timeout": options.join_timeout_seconds,
-            "drain_timeout": options.drain_timeout_seconds,
-            "checkpoint": self._checkpoint_seconds,
+            "worker.join_timeout_seconds": options.join_timeout_seconds,
+            "worker.drain_timeout_seconds": options.drain_timeout_seconds,
+            "worker.checkpoint_seconds": self._checkpoint_seconds,
+            "learner.lost_seconds": LOST_SECONDS,
         }
-        check_learner_times(self._joined, times, self._log)
+        check_times(times_of("sync", record.sync) | broker_timeouts(self._joined.welcome.limits) | times, self._log)
         check_script(record, self._hello.fingerprints)
         if not options.has_private_data(record):
             check_corpus(record, options.corpus_digest)
@@ -370,19 +377,11 @@ class Startup:
     def _schedule_checkpoints(
         self, machine: SyncStateMachine, executor: SyncExecutor, own_progress: OwnProgress
     ) -> CheckpointSchedule:
-        name, folder, incarnation, clock = self._name, self._folder, self._hello.incarnation, self._options.clock
-        run, digest, store = self._joined.record.run, self._joined.record.manifest_digest, self._joined.welcome.store
+        name, folder, clock = self._name, self._folder, self._options.clock
+        record, store = self._joined.record, self._joined.welcome.store
 
         def capture(is_last: bool) -> Checkpoint | None:
-            if executor.is_inconsistent:
-                return None
-            checkpoint = executor.capture_checkpoint(
-                name, incarnation, run, digest, own_progress.tokens, is_last=is_last
-            )
-            if checkpoint is not None:
-                checkpoint.store = store
-                checkpoint.record = executor.comm_thread.watch.updated(self._joined.record)
-            return checkpoint
+            return executor.capture_checkpoint(record, store, own_progress.tokens, is_last=is_last)
 
         num_saved = 0
 

@@ -36,6 +36,7 @@ class OnePayload:
         self.costs = CostMeter([1], shares_cpu=True)
         self.payloads = payloads
         self.shards = {}
+        self.watch = Mock(updated=lambda _: None)
 
     def codec_of(self, fragment):
         return "int8"
@@ -66,7 +67,7 @@ class Incarnation:
             num_steps=0 if kept is None else kept.num_steps,
         )
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
-        options = Mock(optimizers=[optimizer], clock=ManualClock())
+        options = Mock(optimizers=[optimizer], clock=ManualClock(), hello=Mock(incarnation=incarnation))
         self.executor = SyncExecutor(options, self.machine, self.flat, tensors, None, lambda: False, SilentLogger())
         comm_thread: Any = OnePayload({} if kept is None else dict(kept.payloads))
         self.executor.comm_thread = comm_thread
@@ -85,9 +86,10 @@ class Incarnation:
             self.model.weight += 0.01 * torch.randn(5, 6)
         self.executor.take_step(StepReport(10, 1.0))
 
-    def capture_checkpoint(self, incarnation: str) -> Checkpoint:
+    def capture_checkpoint(self) -> Checkpoint:
         self.executor._encoding.clear()
-        checkpoint = self.executor.capture_checkpoint("us-0", incarnation, "toy", self.manifest.digest, 0)
+        record = Mock(run="toy", manifest_digest=self.manifest.digest)
+        checkpoint = self.executor.capture_checkpoint(record, "", 0, is_last=False)
         assert checkpoint is not None
         return checkpoint
 
@@ -107,7 +109,7 @@ def test_a_restarted_learner_matches_an_uninterrupted_one(rule: ApplyRule, tmp_p
     original.executor.deltas.advance(0, 1, first + 0.01, own, payload)
     assert original.machine.versions == {0: 0}
 
-    write_checkpoint(tmp_path, original.capture_checkpoint("aaaaaaaa"))
+    write_checkpoint(tmp_path, original.capture_checkpoint())
     kept = read_checkpoint(
         tmp_path, learner="us-0", run="toy", manifest_digest=original.manifest.digest, log=SilentLogger()
     )
