@@ -55,7 +55,7 @@ LISTENERS = {
     "ops/chaos/proxy.py": "proxies that emulate a bad network",
     "ops/launcher/rank_group.py": "reserves a loopback port for the rendezvous of one worker's ranks",
     "workers/integrations/session.py": "binds arguments to a signature, not a socket",
-    "workers/learner/session/startup.py": "binds a model to the run, not a socket",
+    "workers/learner/session/resume.py": "binds a model to the run, not a socket",
     "ops/run_dir.py": "checks whether a port is free",
     "ops/hosts/agent.py": "the broker's ports on an SSH host's loopback, and a Unix socket for the launcher's sessions",
     "proto/transport/websocket_bridge.py": "Unix sockets, for the same user only, that connect libzmq to WebSockets",

@@ -452,7 +452,7 @@ def read_the_checkpoint_slowly(folder):
     clock = SkippingClock()
     with (
         run(folder) as arguments,
-        mock.patch("isles.workers.learner.session.startup.read_checkpoint", clock.skip),
+        mock.patch("isles.workers.learner.session.resume.read_checkpoint", clock.skip),
         Job("ddp").join(**arguments, checkpoint_dir=Path(folder, "checkpoint"), clock=clock),
     ):
         return clock.skipped

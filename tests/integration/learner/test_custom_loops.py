@@ -16,8 +16,9 @@ from isles.proto.errors import ConfigError, FencedError, ManifestError, UsageErr
 from isles.proto.messages import Channel, Fenced
 from isles.proto.transport.memory import MemoryClient
 from isles.workers.learner.comm.thread import CommThread
-from isles.workers.learner.session import checkpoint_schedule, startup
+from isles.workers.learner.session import checkpoint_schedule
 from isles.workers.learner.session.executor import SyncExecutor
+from isles.workers.learner.session.join import Joiner
 from isles.workers.learner.session.leader import Leader
 
 
@@ -108,7 +109,7 @@ def test_interrupted_drain_checkpoints_all_work(cluster: Any, monkeypatch: pytes
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(CommThread, "start"), (SyncExecutor, "start"), (startup, "await_heads"), (Leader, "request_shards")],
+    [(CommThread, "start"), (SyncExecutor, "start"), (Joiner, "await_heads"), (Leader, "request_shards")],
     ids=lambda one: getattr(one, "__name__", one),
 )
 def test_interrupted_start_leaves_no_comm_thread(

@@ -36,7 +36,7 @@ def test_restart_resumes_from_the_checkpoint(cluster: Any, tmp_path: Path) -> No
 def rare_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a toy's checkpoint as costly as that of a large model."""
     monkeypatch.setattr("isles.workers.learner.session.checkpoint_schedule.BYTES_PER_SECOND_MAX", 1e-3)
-    monkeypatch.setattr("isles.workers.learner.session.startup.DEFAULT_SECONDS", 0.0)
+    monkeypatch.setattr("isles.workers.learner.session.checkpoint_schedule.DEFAULT_SECONDS", 0.0)
 
 
 @pytest.mark.usefixtures("rare_checkpoints")

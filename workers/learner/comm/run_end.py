@@ -43,7 +43,8 @@ class RunEnd:
         It gives up after `stall_seconds` without progress, or when the clock reaches `deadline`. A peer that is in the
         middle of a long step counts as progress.
         """
-        if not self._session.is_drained:
+        was_drained = self._session.is_drained
+        if not was_drained:
             return not should_stop() and self._give_up(is_timeout=True)
         comm_thread, clock = self._comm_thread, self._clock
         moved = comm_thread.traffic.meter(2 * blob_bytes_bound(comm_thread.num_values))

@@ -6,6 +6,7 @@ from typing import Final
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, SavedCounters
+from isles.workers.learner.session.options import Options
 
 TIME_FRACTION_MAX: Final = 0.01
 """Largest fraction of time spent capturing checkpoints. Large models checkpoint less often than configured."""
@@ -15,6 +16,10 @@ BYTES_PER_SECOND_MAX: Final = 3e6
 """Mean rate of the checkpoints that may wait: 260 GB a day. A common SSD of 1 TB is rated for six years of that."""
 FIRST_SECONDS_MAX: Final = 120.0
 """Longest wait for that rate after a start. It then doubles, so that short-lived workers have checkpoints too."""
+
+
+def checkpoint_seconds(options: Options) -> float:
+    return DEFAULT_SECONDS if options.checkpoint_seconds is None else options.checkpoint_seconds
 
 
 class CheckpointSchedule:

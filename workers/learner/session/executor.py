@@ -82,7 +82,7 @@ class SyncExecutor:
         Without `parts`, the host does all arithmetic. `poll_stop` ends waits.
         """
         self._options = options
-        self._machine = machine
+        self.machine = machine
         self.flat = flat
         self._optimizers = InnerOptimizers(options.optimizers)
         self._check_model: Callable[[], None] = options.checks.before_checkpoint
@@ -135,13 +135,13 @@ class SyncExecutor:
             if isinstance(event, PayloadEncoded | PayloadFailed):
                 self._encoding.discard(event.id)
                 self._count_delta(event)
-                if isinstance(event, PayloadEncoded) and not event.is_zero and event.id != self._machine.encoding:
+                if isinstance(event, PayloadEncoded) and not event.is_zero and event.id != self.machine.encoding:
                     continue  # a no-op for the state machine; skipping it avoids CPU cache misses
             self.dispatch(event)
         self.is_inconsistent = was_inconsistent
 
     def _count_delta(self, event: PayloadEncoded | PayloadFailed) -> None:
-        machine, fragment = self._machine, event.id.fragment
+        machine, fragment = self.machine, event.id.fragment
         if fragment >= machine.sync.num_fragments:  # buffers may be finite while the parameters are not
             return
         if isinstance(event, PayloadEncoded):
@@ -157,12 +157,12 @@ class SyncExecutor:
         self.is_inconsistent = True
         if not self.comm_thread.mailbox.is_quiet:
             self.dispatch_events()
-        self.non_finite.count_step(step, self._machine.cursor, self.comm_thread.shards)
+        self.non_finite.count_step(step, self.machine.cursor, self.comm_thread.shards)
         if step.tokens:
             self.deltas.observe_step()
         else:
             self._check_buffers()
-        if not self._machine.count_step(step):
+        if not self.machine.count_step(step):
             self.dispatch(Boundary())
             self._await_versions()
         self.is_inconsistent = False
@@ -180,13 +180,13 @@ class SyncExecutor:
     def _inconsistency_error(self) -> Exception:
         """Return the error for use after an interrupted call, when a contribution could undo other learners' work."""
         return self.comm_thread.mailbox.failure or UsageError(
-            f"A step of worker {self._machine.learner} was interrupted halfway, so its sync state and parameters may "
+            f"A step of worker {self.machine.learner} was interrupted halfway, so its sync state and parameters may "
             "disagree. Restart this process from the last checkpoint."
         )
 
     def dispatch(self, event: Event) -> None:
         """Pass one event to the state machine and execute the resulting instructions."""
-        if instructions := self._machine.handle(event, self._clock.now()):
+        if instructions := self.machine.handle(event, self._clock.now()):
             self.execute(instructions)
 
     def _await_versions(self) -> None:
@@ -337,18 +337,18 @@ class SyncExecutor:
         if self._encoding:
             self.dispatch_events()
         timer = StallTimer(self._await_seconds, self._clock.now, lambda: len(self._encoding))
-        must_wait = is_last or self._machine.sync.is_deterministic
+        must_wait = is_last or self.machine.sync.is_deterministic
         while self._encoding and must_wait:
             self._wait(timer, "this worker to encode a payload")
             self.dispatch_events()
-        self._machine.hold_contributions(is_held=bool(self._encoding))
+        self.machine.hold_contributions(is_held=bool(self._encoding))
         self._memory.rewind()
         deltas = {} if self._encoding else self.deltas.snapshots(self._memory)
         if self._encoding or self.deltas.is_inconsistent:
             return None
         self.check_model()
         self._check_local_parameters()  # the previous checkpoint has their only finite copy
-        states = self._machine.checkpoint_states()
+        states = self.machine.checkpoint_states()
         opened = [state.open.id for state in states if state.open is not None and state.open.has_payload]
         lives: dict[str, torch.Tensor] = {}
         lags: dict[str, torch.Tensor] = {}
@@ -357,15 +357,15 @@ class SyncExecutor:
                 kept.update(found)
         residuals = {fragment: delta.residual for fragment, delta in deltas.items() if delta.residual is not None}
         return Checkpoint(
-            learner=self._machine.learner,
+            learner=self.machine.learner,
             run=record.run,
             store=store,
             record=self.comm_thread.watch.updated(record),
             manifest_digest=record.manifest_digest,
             incarnation=self._options.hello.incarnation,
-            num_steps=self._machine.num_steps,
+            num_steps=self.machine.num_steps,
             tokens=tokens,
-            cursor=dict(self._machine.cursor),
+            cursor=dict(self.machine.cursor),
             books=states,
             thetas={fragment: self._save_parameters(fragment) for fragment in deltas},
             anchors={fragment: delta.anchor for fragment, delta in deltas.items()},
@@ -421,7 +421,7 @@ class SyncExecutor:
             differences = self._restore_model(checkpoint)
         for text in dict.fromkeys(differences):
             self._log.warning("optimizer.differs", learner=checkpoint.learner, text=text)
-        for state in self._machine.fragments:
+        for state in self.machine.fragments:
             fragment = state.fragment
             if state.base is None:
                 continue

@@ -4,15 +4,17 @@ The first INIT wins atomically. Later learners adopt the run record and the stor
 never replace an existing run's parameters.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
+from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
+from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Notified, Welcomed, as_error
 from isles.proto.codec.torch_codec import encode_state
+from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.errors import (
     EXPORT_FIRST,
     KEEP_LEDGER,
@@ -29,21 +31,23 @@ from isles.proto.messages import (
     AskStatus,
     BlobRef,
     Head,
+    Hello,
     Init,
     Initialised,
     Message,
+    Report,
     Status,
     Stored,
     Upload,
     VersionInfo,
     Welcome,
 )
-from isles.proto.observability.logs import Logger
-from isles.proto.rules.automatic import (
-    automatic_keys,
-)
+from isles.proto.observability.declaration import declare
+from isles.proto.observability.disclosure import DataUse
+from isles.proto.observability.logs import Logger, identify
+from isles.proto.rules.automatic import automatic_keys
 from isles.proto.rules.sizing import ModelSize, blob_bytes_bound
-from isles.proto.run.features import PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.local_tensors import recorded_patterns
 from isles.proto.run.manifest import FLOAT_DTYPES, Manifest, TensorSpec
 from isles.proto.run.record import RunRecord, SyncSettings
@@ -51,18 +55,36 @@ from isles.proto.run.script_differences import script_alert
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.quantities import counted
-from isles.workers.learner.comm.fingerprints import check_fingerprints, model_fingerprints
+from isles.proto.transport.hop_failures import HOP_FAILURES
+from isles.workers.learner.checkpoint import check_folder, origin_of
+from isles.workers.learner.comm.fingerprints import (
+    ONE_WORKER_ONLY,
+    check_corpus,
+    check_fingerprints,
+    check_script,
+    model_fingerprints,
+)
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.join_progress import JoinProgress
 from isles.workers.learner.comm.labels import check_labels, stated_labels
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.comm.preflight import check_limits, check_machine, check_store
+from isles.workers.learner.comm.run_progress import warn_if_ignored
 from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
-from isles.workers.learner.session.leader import Leader
+from isles.workers.learner.comm.script_fingerprints import script_fingerprints
+from isles.workers.learner.comm.script_settings import script_settings
+from isles.workers.learner.comm.thread import LOST_SECONDS
+from isles.workers.learner.identity import IdentityLock
+from isles.workers.learner.session.checkpoint_schedule import checkpoint_seconds
+from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
+from isles.workers.learner.session.saved_state import SavedState
+from isles.workers.learner.session.startup import default_log, open_ledger
 from isles.workers.learner.tensors.flat import FlatModel
-from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.tensors.inspection import ModelTensors, check_optimizer
+from isles.workers.learner.tensors.local_tensors import check_patterns
+from isles.workers.learner.tensors.names import entry_names
 from isles.workers.learner.tensors.sketches import matched_specs
 
 RUN_POLL_SECONDS: Final = 2.0
@@ -74,47 +96,83 @@ JOIN_COPIES_MAX: Final = 32
 """Downloads count as progress up to this many times the model's size, so that endless retries still time out."""
 
 
-@dataclass(frozen=True)
-class Joined:
-    """The state of the run when this learner's incarnation became the current one."""
+class Joiner:
+    """One attempt to join. Each wait times out once it makes no progress. The caller must close `connection`.
+
+    `loaded` is the state from `Learner.load_state_dict`, if any.
+    """
 
     welcome: Welcome
     record: RunRecord
     manifest: Manifest
-
-    @property
-    def is_staggered(self) -> bool:
-        """Whether the fragments take turns. They do not if they stand for a preset's single fragment."""
-        is_whole_model = SyncSettings(preset=self.record.sync.preset).num_fragments == 1  # the preset may have changed
-        return not (is_whole_model and SIMULTANEOUS_FRAGMENTS in self.record.features)
-
-
-class Joiner:
-    """Performs the blocking join handshake. Each wait times out once it makes no progress."""
+    """Set by `join`: the state of the run when this learner's incarnation became the current one."""
 
     def __init__(
-        self,
-        options: Options,
-        access: ModelAccess,
-        connection: Connection,
-        tensors: ModelTensors,
-        log: Logger,
-        progress_log: Logger,
-        resumes: str,
-        folder: Path | None,
+        self, options: Options, access: ModelAccess, identity: IdentityLock, loaded: SavedState | None
     ) -> None:
-        """If `resumes` names the run of a checkpoint, no new run is ever started. `folder` is for checkpoints."""
-        self._options, self._access, self._connection, self._tensors = options, access, connection, tensors
-        self._log, self._progress_log = log, progress_log
+        if options.private_data:
+            declare(DataUse.PRIVATE)
+        self.options, self.access, self.loaded = options, access, loaded
+        self.name, self.folder = identity.name, identity.folder
+        self.log = options.log or default_log(self.name)
+        self.progress_log = options.log or default_log(self.name, "info")
+        identify(self.log, region=options.hello.region)
+        HOP_FAILURES.log_with(self.log.warning)
+        if options.privacy is not None:
+            open_ledger(options, options.privacy, identity, self.progress_log)
         self._address, self._timeout_seconds = options.route.address, options.join_timeout_seconds
-        self._resumes, self._folder = resumes, folder
-        self._labels = stated_labels(tensors.model, options.local_tensors)
-        self._fingerprints = model_fingerprints(tensors, options.local_tensors, options.tokenizer)
         self._progress: JoinProgress | None = None
         self._is_machine_checked = False
         self._session = ""
+        self._tensors = self._describe()
+        self._labels = stated_labels(self._tensors.model, options.local_tensors)
+        self._fingerprints = model_fingerprints(self._tensors, options.local_tensors, options.tokenizer)
+        run, store = ("", "") if self.folder is None else origin_of(self.folder)
+        self._resumes = loaded.run if loaded else run
+        """The run of a checkpoint. With one, no new run is ever started."""
+        self.connection = self._connect(self._hello(identity, run, store))
 
-    def join(self) -> Joined:
+    def _describe(self) -> ModelTensors:
+        """Check the checkpoint folder, the model and the optimizers."""
+        options = self.options
+        if self.folder is not None:
+            check_folder(self.folder)
+            self.access.use_folder(self.folder)
+        tensors = self.access.describe()
+        is_shared = any(spec.is_synchronised for spec in tensors.specs)
+        names = [*tensors.names, *entry_names(options.model)]
+        check_patterns(options.local_tensors, names, has_shared_parameters=is_shared)
+        check_optimizer(options.model, *options.optimizers)
+        return tensors
+
+    def _hello(self, identity: IdentityLock, run: str, store: str) -> Hello:
+        """Name the checkpoint's `run` and `store`, so that a broker with another store refuses this learner."""
+        options, hello = self.options, self.options.hello
+        found = script_fingerprints(options.model, options.optimizers, options.local_tensors, options.tokenizer)
+        found |= options.schedule
+        found |= dict.fromkeys(found.keys() & ONE_WORKER_ONLY.keys(), self.name)
+        if not hello.id:
+            hello = hello.model_copy(update={"id": identity.name, "rejoin": identity.rejoin})
+        if options.privacy is not None:
+            hello = hello.changed(privacy=options.privacy.report())
+        if store and hello.run in ("", run):  # `read_checkpoint` reports one of a differently named run
+            hello = hello.model_copy(update={"run": run, "store": store})
+        if self.loaded is not None and not hello.store:
+            hello = hello.model_copy(update={"run": hello.run or self.loaded.run, "store": self.loaded.store})
+        return hello.changed(fingerprints=found)
+
+    def _connect(self, hello: Hello) -> Connection:
+        def warn(address: str, seconds: float) -> None:
+            self.log.warning("way.changed", address=address, silent_seconds=round(seconds, 1))
+
+        connect, route, clock = self.options.connect, self.options.route, self.options.clock
+        connection = Connection(hello, connect(), clock) if connect else route.connect(hello, clock, warn)
+        connection.warnings = LinkWarnings("worker", self.log, clock.now())
+        if self.folder is not None:
+            connection.cache = BlobCache(self.folder / "joining")
+        return connection
+
+    def join(self) -> None:
         """Block until this learner has joined the run.
 
         Raises:
@@ -125,17 +183,20 @@ class Joiner:
             ManifestMismatchError: If the model differs from the run's.
         """
         try:
-            return self._join()
+            self._join()
         except FencedError:
             raise
         except (ConfigError, RefusedError, ManifestError, ManifestMismatchError, UnreachableError) as error:
             # The broker may have admitted this learner already. Leave, so that no round waits for it.
             if self._session:
                 is_mismatch = isinstance(error, ManifestMismatchError)
-                self._connection.leave_and_wait(self._session, LEAVE_SECONDS, is_mismatch=is_mismatch)
+                self.connection.leave_and_wait(self._session, LEAVE_SECONDS, is_mismatch=is_mismatch)
             raise
+        declare(DataUse.PRIVATE if self.options.has_private_data(self.record) else DataUse.SHARED)
+        self._check_settings()
+        self._report_script()
 
-    def _join(self) -> Joined:
+    def _join(self) -> None:
         welcome, fault = self._say_hello(), ""
         if welcome.run_record is None and self._resumes:
             raise RefusedError(
@@ -144,49 +205,50 @@ class Joiner:
                 f"run is lost, {EXPORT_FIRST}. Then restart all workers with empty checkpoint folders. {KEEP_LEDGER}"
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
-            if welcome.run_record is None and self._options.new_run is not None:
-                of_script = {} if self._options.new_run.task else self._connection.client.hello.fingerprints
+            if welcome.run_record is None and self.options.new_run is not None:
+                of_script = {} if self.options.new_run.task else self.connection.client.hello.fingerprints
                 new_run = replace(
-                    self._options.new_run, labels=self._labels, fingerprints=self._fingerprints | of_script
+                    self.options.new_run, labels=self._labels, fingerprints=self._fingerprints | of_script
                 )
                 fault = self._start_run(new_run)
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
-                    self._log.warning("message.refused", code="init", text=fault)
-        timer = StallTimer(self._timeout_seconds, self._options.clock.now, lambda: welcome.bytes_starting)
+                    self.log.warning("message.refused", code="init", text=fault)
+        timer = StallTimer(self._timeout_seconds, self.options.clock.now, lambda: welcome.bytes_starting)
         while welcome.run_record is None:
-            if self._options.new_run is not None:
+            if self.options.new_run is not None:
                 raise RefusedError(f"The broker at {self._address} rejected this worker's INIT: {fault}")
             self._wait_for_start(timer.left())
             welcome = self._say_hello()
-        return self._await_sites(self._check(welcome, welcome.run_record))
+        self.welcome, self.record = welcome, welcome.run_record
+        self._check(self.record)
+        if welcome.sites_awaited:
+            self._await_sites()
 
-    def _await_sites(self, joined: Joined) -> Joined:
+    def _await_sites(self) -> None:
         """Wait until the broker has the sites that its operator requires. That may take hours, so it has no timeout."""
-        if not joined.welcome.sites_awaited:
-            return joined
         num_logged = 0
         while num_awaited := (welcome := self._say_hello()).sites_awaited:
             if num_awaited != num_logged:
                 num_logged = num_awaited
                 text = f"Waiting for {counted(num_awaited, 'more site')} to join. The run's status names them."
-                self._progress_log.info("sites.awaited", num_awaited=num_awaited, text=text)
+                self.progress_log.info("sites.awaited", num_awaited=num_awaited, text=text)
             self._poll_until(_is_start, RUN_POLL_SECONDS)
-        return replace(joined, welcome=welcome, record=welcome.run_record or joined.record)  # the budget may have grown
+        self.welcome, self.record = welcome, welcome.run_record or self.record  # the budget may have grown
 
     def _start_run(self, new_run: NewRun) -> str:
         """Offer this model as version 0. Return the broker's error text, or an empty string."""
-        manifest, traffic = new_run.manifest(self._tensors), self._connection.client.traffic
+        manifest, traffic = new_run.manifest(self._tensors), self.connection.client.traffic
         self._check_machine(manifest, new_run.sync)
-        if not check_new_run(new_run, manifest, self._ask, self._log):
+        if not check_new_run(new_run, manifest, self._ask, self.log):
             return ""
         if new_run.refusal:
             raise ScriptError(new_run.refusal)
         new_run, count = new_run.with_sketches(self._tensors, manifest), len(manifest.fragments)
-        clock = self._options.clock
-        self._progress = JoinProgress("uploading the parameters", count, traffic, clock, self._progress_log)
+        clock = self.options.clock
+        self._progress = JoinProgress("uploading the parameters", count, traffic, clock, self.progress_log)
         try:
-            flat = self._access.flatten(manifest)
+            flat = self.access.flatten(manifest)
             return offer_first_version(flat, new_run.record(manifest), self._ask)
         finally:
             self._progress = None
@@ -194,18 +256,18 @@ class Joiner:
     def _check_machine(self, manifest: Manifest, sync: SyncSettings) -> None:
         if not self._is_machine_checked:
             self._is_machine_checked = True
-            check_machine(ModelSize.of(manifest), sync, self._folder, self._log)
+            check_machine(ModelSize.of(manifest), sync, self.folder, self.log)
 
-    def _check(self, welcome: Welcome, record: RunRecord) -> Joined:
-        if (patterns := recorded_patterns(record.task_settings)) != (own := self._options.local_tensors):
+    def _check(self, record: RunRecord) -> None:
+        if (patterns := recorded_patterns(record.task_settings)) != (own := self.options.local_tensors):
             raise ManifestMismatchError(
                 f"Run {record.run} has local_tensors = {list(patterns)}, but this worker has "
                 f"{list(own)}. Give every worker the same patterns; they are fixed when a run starts."
             )
-        check_labels(record, self._labels, self._log, resumes=bool(self._resumes))
+        check_labels(record, self._labels, self.log, resumes=bool(self._resumes))
         tensors, manifest = self._tensors, Manifest.from_text(record.manifest)
         if manifest.mismatch(tensors.specs, tensors.aliases):  # the run may have wrapper prefixes, or other roles
-            tensors = self._access.describe(manifest.names, manifest.roles)
+            tensors = self.access.describe(manifest.names, manifest.roles)
         specs = matched_specs(tensors.specs, tensors.read_frozen, manifest, record.frozen_sketches)
         if difference := manifest.mismatch(specs, tensors.aliases):
             advice = _mismatch_advice(record, manifest, specs)
@@ -213,30 +275,90 @@ class Joiner:
         check_fingerprints(record, self._fingerprints)
         self._check_machine(manifest, record.sync)
         # From now on a broker that serves another run, or another model, refuses this process.
-        hello = self._connection.client.hello
+        hello = self.connection.client.hello
         update = {"run": record.run, "manifest_digest": manifest.digest}
-        self._connection.client.hello = hello.model_copy(update=update)
-        self._log.info("broker.joined", address=self._address, run=record.run)
+        self.connection.client.hello = hello.model_copy(update=update)
+        self.log.info("broker.joined", address=self._address, run=record.run)
         if alert := script_alert(record, hello.id, hello.fingerprints):
-            self._log.warning("script.differs", learner=hello.id, text=alert.text)
+            self.log.warning("script.differs", learner=hello.id, text=alert.text)
         if ignored := sorted(hello.stated.keys() & automatic_keys(record.features)):
             text = (
                 f"Run {record.run} synchronises automatically, although this worker sets {', '.join(ignored)}. To fix "
                 "these values, give them to the process that creates a run, or use " + advised("change") + "."
             )
-            self._log.warning("settings.ignored", keys=ignored, text=text)
+            self.log.warning("settings.ignored", keys=ignored, text=text)
         if hello.num_examples and PRIVATE_SITES not in record.features:
             text = (
                 f"Run {record.run} weighs workers by their speed, not sites by their examples: it was started without "
                 "private data, or by an earlier release. Start a new run to weigh the sites."
             )
-            self._log.warning("sites.unweighted", text=text)
-        return Joined(welcome, record, manifest)
+            self.log.warning("sites.unweighted", text=text)
+        self.manifest = manifest
+
+    def _check_settings(self) -> None:
+        """Compare this learner's timeouts, script, data and budget with those of the run."""
+        options, record = self.options, self.record
+        times = {
+            "worker.join_timeout_seconds": options.join_timeout_seconds,
+            "worker.drain_timeout_seconds": options.drain_timeout_seconds,
+            "worker.checkpoint_seconds": checkpoint_seconds(options),
+            "learner.lost_seconds": LOST_SECONDS,
+        }
+        check_times(times_of("sync", record.sync) | broker_timeouts(self.welcome.limits) | times, self.log)
+        check_script(record, self.connection.client.hello.fingerprints)
+        if not options.has_private_data(record):
+            check_corpus(record, options.corpus_digest)
+        if options.new_run is not None:
+            warn_if_ignored(
+                options.wanted_budget(options.new_run.budget, record), record, options.route.broker, self.log
+            )
+
+    def _report_script(self) -> None:
+        """Describe a script. This cannot be part of HELLO, since only the run's record shows that it is private."""
+        options, record = self.options, self.record
+        if not record.task:
+            has_trained = any(head.version for head in self.welcome.heads)
+            is_private = options.has_private_data(record)
+            settings = script_settings(options.optimizers, is_private=is_private, has_trained=has_trained)
+            if settings:
+                self.connection.ask(Report(name="", value=0.0, settings=settings))
 
     # --------------------------------------------------------------------------------------------------------- waiting
 
+    def await_heads(self, executor: SyncExecutor) -> None:
+        """Apply versions until those of `welcome` are held. Raises UnreachableError on a stall or a stop request."""
+        machine, comm_thread, heads = executor.machine, executor.comm_thread, self.welcome.heads
+        address, timeout_seconds, traffic = self._address, self._timeout_seconds, comm_thread.traffic
+        progress = JoinProgress(
+            "downloading the parameters", len(heads), traffic, self.options.clock, self.progress_log
+        )
+        moved = traffic.meter(JOIN_COPIES_MAX * blob_bytes_bound(comm_thread.num_values))
+        timer = StallTimer(timeout_seconds, self.options.clock.now, lambda: (progress.num_done, moved()))
+
+        def missing() -> list[Head]:
+            versions = machine.versions
+            return [head for head in heads if versions.get(head.fragment, -1) < head.version]
+
+        # A resumed deterministic run applies newer versions at fixed steps.
+        while not machine.is_ready or (missing() and not machine.sync.is_deterministic):
+            if self.access.poll_stop():
+                comm_thread.stop(leave_seconds=LEAVE_SECONDS)
+                raise UnreachableError(f"stopped before the parameters had arrived from the broker at {address}")
+            if (left := timer.left()) <= 0:
+                raise UnreachableError(
+                    f"Joined the broker at {address}, but the download of the parameters made no progress "
+                    f"for {timeout_seconds:g} s ({len(missing())} of {len(heads)} fragments are missing). "
+                    + traffic.advice
+                )
+            comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
+            executor.process_pending()
+            progress.num_done = len(heads) - len(missing())
+            progress.log_if_due()
+        if self.connection.cache is not None:
+            self.connection.cache.delete()
+
     def _say_hello(self) -> Welcome:
-        self._connection.start()
+        self.connection.start()
         event = self._wait_until(lambda event: isinstance(event, Welcomed), "answered")
         assert isinstance(event, Welcomed)
         self._session = event.welcome.new_session
@@ -248,11 +370,11 @@ class Joiner:
         def is_over(event: ClientEvent) -> bool:
             return event.ask is message if isinstance(event, Answered) else payload is not None and _is_start(event)
 
-        self._connection.ask(message, payload)
+        self.connection.ask(message, payload)
         try:
             event = self._wait_until(is_over, "accepted this worker's model")
         finally:
-            self._connection.client.forget(lambda asked: asked is message)
+            self.connection.client.forget(lambda asked: asked is message)
         if self._progress is not None:
             self._progress.num_done += 1
         return event.reply if isinstance(event, Answered) else Initialised(is_mine=False)
@@ -272,7 +394,7 @@ class Joiner:
         if event is None and self._progress is not None:
             raise UnreachableError(
                 f"The upload of this worker's model to {self._address} made no progress for "
-                f"{self._timeout_seconds:g} s. {self._connection.client.traffic.advice}"
+                f"{self._timeout_seconds:g} s. {self.connection.client.traffic.advice}"
             )
         if event is None:
             raise UnreachableError(
@@ -282,45 +404,17 @@ class Joiner:
         return event
 
     def _poll_until(self, is_wanted: Callable[[ClientEvent], bool], seconds: float) -> ClientEvent | None:
-        timer = StallTimer(seconds, self._options.clock.now, self._connection.client.traffic.moved)
+        timer = StallTimer(seconds, self.options.clock.now, self.connection.client.traffic.moved)
         while (left := timer.left()) > 0:
             if self._progress is not None:
                 self._progress.log_if_due()
-            if self._access.poll_stop():
+            if self.access.poll_stop():
                 raise UnreachableError(f"stopped before the broker at {self._address} admitted this worker")
-            for event in self._connection.poll(min(left, SLICE_SECONDS)):
+            for event in self.connection.poll(min(left, SLICE_SECONDS)):
                 raise_if_refused(event, self._address)
                 if is_wanted(event):
                     return event
         return None
-
-
-def await_heads(leader: Leader, heads: Sequence[Head]) -> None:
-    """Apply versions until the learner holds `heads`. Raises UnreachableError on a stall or a stop request."""
-    options, machine, comm_thread = leader.options, leader.machine, leader.comm_thread
-    address, timeout_seconds, traffic = options.route.address, options.join_timeout_seconds, comm_thread.traffic
-    progress = JoinProgress("downloading the parameters", len(heads), traffic, options.clock, leader.progress_log)
-    moved = traffic.meter(JOIN_COPIES_MAX * blob_bytes_bound(comm_thread.num_values))
-    timer = StallTimer(timeout_seconds, options.clock.now, lambda: (progress.num_done, moved()))
-
-    def missing() -> list[Head]:
-        versions = machine.versions
-        return [head for head in heads if versions.get(head.fragment, -1) < head.version]
-
-    # A resumed deterministic run applies newer versions at fixed steps.
-    while not machine.is_ready or (missing() and not machine.sync.is_deterministic):
-        if leader.access.poll_stop():
-            comm_thread.stop(leave_seconds=LEAVE_SECONDS)
-            raise UnreachableError(f"stopped before the parameters had arrived from the broker at {address}")
-        if (left := timer.left()) <= 0:
-            raise UnreachableError(
-                f"Joined the broker at {address}, but the download of the parameters made no progress for "
-                f"{timeout_seconds:g} s ({len(missing())} of {len(heads)} fragments are missing). {traffic.advice}"
-            )
-        comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
-        leader.executor.process_pending()
-        progress.num_done = len(heads) - len(missing())
-        progress.log_if_due()
 
 
 def _mismatch_advice(record: RunRecord, manifest: Manifest, specs: list[TensorSpec]) -> str:

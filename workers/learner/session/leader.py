@@ -5,33 +5,44 @@ import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
 from contextlib import closing
-from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from isles.proto.client.connection import Connection
 from isles.proto.client.progress import StallTimer
 from isles.proto.errors import UsageError
 from isles.proto.messages import Finish, Message, Pace
-from isles.proto.observability.logs import Logger
+from isles.proto.observability.logs import identify
 from isles.proto.rules.sizing import blob_bytes_bound
+from isles.proto.run.features import PRIVATE_SITES
+from isles.proto.run.manifest import summarize_roles
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.advice import advised
+from isles.workers.learner.checkpoint import INDEX_NAME, Checkpoint, CheckpointWriter, SavedCounters
+from isles.workers.learner.checks.local_training import START_OVER
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_end import RunEnd
 from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.learner.comm.thread import LOST_SECONDS, CommThread
 from isles.workers.learner.optimizers.step_scaling import StepScaler
+from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.session.best_scores import BestScores
-from isles.workers.learner.session.checkpoint_schedule import CheckpointSchedule
+from isles.workers.learner.session.checkpoint_schedule import CheckpointSchedule, checkpoint_seconds
 from isles.workers.learner.session.executor import SyncExecutor
+from isles.workers.learner.session.join import Joiner
 from isles.workers.learner.session.last_work import await_last_work
-from isles.workers.learner.session.model_access import ModelAccess
-from isles.workers.learner.session.options import Options
+from isles.workers.learner.session.pacer import Pacer
 from isles.workers.learner.session.progress import OwnProgress
+from isles.workers.learner.session.resume import resume
 from isles.workers.learner.session.signal_watch import watch_signals
 from isles.workers.learner.session.validation import SiteValidation
-from isles.workers.learner.sync.events import DrainRequested, Reading, StepReport
+from isles.workers.learner.sync.events import (
+    DrainRequested,
+    Reading,
+    StepReport,
+)
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.telemetry import MetricWindow
 from isles.workers.learner.view import View
@@ -40,38 +51,87 @@ SUBMIT_SECONDS: Final = 15.0
 """Longest time for which a drain puts off a blocking checkpoint: half the default grace of Kubernetes and Slurm."""
 
 
-@dataclass(kw_only=True, eq=False)
 class Leader:
-    """A learner's components, and the calls that need several of them. `Startup` builds it, and `RunSession` calls it.
+    """The components of a learner that has joined, and the calls on them. Use it only on the training thread."""
 
-    Use it only on the training thread.
-    """
-
-    options: Options
-    access: ModelAccess
-    log: Logger
-    progress_log: Logger
-    """Shows the few lines of information that a script should see."""
-    store: str
-    """The name of the run's store."""
-    data_seed: int
-    metrics: MetricWindow
     machine: SyncStateMachine
     executor: SyncExecutor
     comm_thread: CommThread
     run_progress: RunProgress
     own_progress: OwnProgress
-    checkpoints: CheckpointSchedule
     validation: SiteValidation
-    best_scores: BestScores
-    shard_request: RequestShards | None = None
-    """The latest request for data shards."""
-    has_left: bool = False
-    holds_final: bool | None = None
-    _is_lingering: bool = False
-    """Whether the learner has drained, but stays connected to report its validation of the final weights."""
-    _is_flushing: bool = False
-    _has_announced_scaling: bool = False
+
+    def __init__(self, joined: Joiner, metrics: MetricWindow, tokens: int) -> None:
+        """Build the components. `tokens` is the count to begin with, unless one is restored."""
+        options, record, welcome = joined.options, joined.record, joined.welcome
+        self.options, self.access, self.metrics = options, joined.access, metrics
+        self.log, self.progress_log, self.store = joined.log, joined.progress_log, welcome.store
+        self.executor, self.own_progress = resume(joined, tokens)
+        self.machine, self.comm_thread = self.executor.machine, self.executor.comm_thread
+        self.data_seed: int = worker_seed(record, joined.name, self.machine.num_steps, is_private=True)
+        self.run_progress = RunProgress(record, self.machine, self.comm_thread, self.own_progress.counters, self.log)
+        self.checkpoints = self._schedule_checkpoints(record, joined.folder)
+        self.validation = validation = SiteValidation(options, self.executor, record, joined.name, self.log)
+        watch = self.comm_thread.watch
+        watch.scaling, watch.best_scores = welcome.scaling, welcome.best_scores
+        watch.validates_for_site = welcome.validates_for_site
+        may_send = (validation.is_reported or not options.has_private_data(record)) and not validation.is_withheld
+        self.best_scores = BestScores(self.comm_thread if may_send else None, joined.folder, self.store)
+        self.shard_request: RequestShards | None = None
+        """The latest request for data shards."""
+        self.has_left: bool = False
+        self.holds_final: bool | None = None
+        self._is_lingering = False
+        """Whether the learner has drained, but stays connected to report its validation of the final weights."""
+        self._is_flushing = self._has_announced_scaling = False
+
+    def _schedule_checkpoints(self, record: RunRecord, folder: Path | None) -> CheckpointSchedule:
+        options, machine, own_progress, store = self.options, self.machine, self.own_progress, self.store
+        name, num_saved = machine.learner, 0
+
+        def capture(is_last: bool) -> Checkpoint | None:
+            return self.executor.capture_checkpoint(record, store, own_progress.tokens, is_last=is_last)
+
+        def counters() -> SavedCounters | None:
+            nonlocal num_saved
+            before, num_saved = num_saved, machine.num_contributions
+            found = SavedCounters(store=store, learner=name, num_steps=machine.num_steps, tokens=own_progress.tokens)
+            return found if num_saved > before else None  # work that was never sent is repeated
+
+        def may_wait() -> bool:
+            return is_limited and not self.comm_thread.outage
+
+        is_private = options.has_private_data(record)
+        has_only_copy = is_private or bool(options.local_tensors)
+        is_limited = options.checkpoint_seconds is None and not (has_only_copy or machine.sync.is_deterministic)
+        writer = None
+        if folder is not None:
+            writer = CheckpointWriter(folder, learner=name, clock=options.clock, log=self.log, is_private=is_private)
+        return CheckpointSchedule(writer, capture, checkpoint_seconds(options), options.clock, may_wait, counters)
+
+    def start(self, joined: Joiner) -> None:
+        """Start the threads and hooks, and wait for the versions that were newest when this learner joined."""
+        options, folder = self.options, joined.folder
+        if options.privacy is not None:
+            options.privacy.start(self.machine.num_steps, self.run_progress.ends_loop)
+            self.run_progress.is_site_spent = options.privacy.is_spent
+        if PRIVATE_SITES in joined.record.features:
+            self.own_progress.pacer = Pacer(self._read_pace, self.access.poll_stop, options.clock, self.progress_log)
+        self.comm_thread.start()
+        self.executor.start()
+        joined.await_heads(self.executor)
+        self.own_progress.restart_step_timer()
+        self.checkpoints.start()
+        if options.local_tensors and folder is not None and not (folder / INDEX_NAME).exists():
+            self.checkpoints.write(is_last=True)  # so that a restart without one proves a loss
+            self.checkpoints.wait()
+            (folder / START_OVER).unlink(missing_ok=True)
+        fields = {"versions": self.machine.versions, "progress": round(self.run_progress.progress, 4)}
+        identify(self.log, run=joined.record.run)
+        self.log.info("learner.joined", learner=joined.name, region=options.hello.region, **fields)
+        self.log.info("model.described", learner=joined.name, **summarize_roles(joined.manifest))
+        if options.num_shards:
+            self.request_shards(RequestShards(options.num_shards, {}))
 
     # --------------------------------------------------------------------------------------------------------- training
 
@@ -159,7 +219,7 @@ class Leader:
             )
             self.progress_log.info("scaling.started", learner=self.machine.learner, factor=scaler.factor, text=text)
 
-    def read_pace(self) -> Pace | None:
+    def _read_pace(self) -> Pace | None:
         """Return the broker's pace, unless it is out of date or no step is left to share."""
         comm_thread = self.comm_thread
         pace = comm_thread.watch.pace

@@ -208,7 +208,7 @@ class GroupExecutor(SyncExecutor):
         self._group.check_optimizer_state()
         if not self.is_capture_blocking:  # the leader has it all, and writes in the background
             return super()._save_local_state()
-        prefix = self._group.folder / f"checkpoint-{self._machine.num_steps}-{secrets.token_hex(4)}"
+        prefix = self._group.folder / f"checkpoint-{self.machine.num_steps}-{secrets.token_hex(4)}"
         written = self._ask(self._rank.save, str(prefix))
         return {
             "buffers": {},

@@ -14,13 +14,14 @@ from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.session.base import Session
+from isles.workers.learner.session.join import Joiner
 from isles.workers.learner.session.leader import Leader
 from isles.workers.learner.session.live_view import LiveView, pack_view, unpack_view
 from isles.workers.learner.session.model_access import Lead, ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.ranks import GroupAccess
 from isles.workers.learner.session.saved_state import SavedState
-from isles.workers.learner.session.startup import Startup, lock_identity
+from isles.workers.learner.session.startup import lock_identity
 from isles.workers.learner.sync.decay import join_ranks
 from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.telemetry import MetricWindow
@@ -91,11 +92,16 @@ class RunSession(Session):
     def _join(self) -> None:
         self._identity = lock_identity(self._options, self.access.poll_stop)
         self.label = self._identity.name
-        startup = Startup(self._options, self.access, self._identity, self.loaded, self.tokens)
-        self._leader = leader = startup.join(self.metrics)
+        joiner = Joiner(self._options, self.access, self._identity, self.loaded)
+        try:
+            joiner.join()
+            self._leader = leader = Leader(joiner, self.metrics, self.tokens)
+        except BaseException:
+            joiner.connection.close()
+            raise
         self._view = cast(View, LiveView(leader))
         leader.run_progress.counts_peers = self._counts_peers
-        startup.start(leader)
+        leader.start(joiner)
         if isinstance(self.access, GroupAccess):
             self.access.flat.initial.clear()
 
