@@ -5,7 +5,6 @@ from functools import partial
 from typing import Any, Final
 
 import torch
-from torch.optim import Optimizer
 
 from isles.proto.client.progress import StallTimer
 from isles.proto.errors import (
@@ -19,15 +18,16 @@ from isles.proto.errors import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import ContributionId
-from isles.proto.runtime.clock import Clock
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.checkpoint import Checkpoint
-from isles.workers.learner.comm.queues import Discard, DropPayload, FetchVersion
+from isles.workers.learner.comm.run_record import SLICE_SECONDS
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.pinned import has_streams
 from isles.workers.learner.devices.timeline import timeline_of
 from isles.workers.learner.distributed.shard_files import for_this_rank, restore_local_state
 from isles.workers.learner.optimizers.inner import InnerOptimizers
+from isles.workers.learner.session.options import Options
 from isles.workers.learner.sync.costs import Measure
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.sync.device_deltas import DeviceDeltas
@@ -57,8 +57,6 @@ from isles.workers.learner.tensors.local_tensors import check_finite
 
 AWAIT_SECONDS: Final = 120.0
 """Longest wait without progress for a due version or an encoding; far longer than a healthy round."""
-SLICE_SECONDS: Final = 0.2
-"""Longest wait between checks for a stop request."""
 MAPPED_BYTES_MIN: Final = 32 << 20
 """From this size, freed memory always returns to the system, so another thread frees it."""
 
@@ -71,29 +69,27 @@ class SyncExecutor:
 
     def __init__(
         self,
+        options: Options,
         machine: SyncStateMachine,
         flat: FlatModel,
-        optimizer: Optimizer | Sequence[Optimizer],
         tensors: ModelTensors,
-        *,
-        should_stop: Callable[[], bool],
-        clock: Clock,
+        parts: Parts | None,
+        poll_stop: Callable[[], bool],
         log: Logger,
-        check_model: Callable[[], None] = lambda: None,
-        parts: Parts | None = None,
     ) -> None:
         """Set up the executor. Checkpoints keep the buffers, local parameters and averages of `tensors`.
 
-        `should_stop` ends waits. `check_model` runs before the model is read or written, and raises
-        ManifestError if it has changed. Without `parts`, the host does all arithmetic.
+        Without `parts`, the host does all arithmetic. `poll_stop` ends waits.
         """
-        self._machine = machine
+        self._options = options
+        self.machine = machine
         self.flat = flat
-        self._optimizers = InnerOptimizers(optimizer)
-        self._check_model = check_model
+        self._optimizers = InnerOptimizers(options.optimizers)
+        self._check_model: Callable[[], None] = options.checks.before_checkpoint
         self._tensors = tensors
-        self._should_stop = should_stop
-        self._clock = clock
+        self._poll_stop = poll_stop
+        self._has_lost_broker = False
+        self._clock = clock = options.clock
         self._log = log
         self.deltas = DeltaBuffers(flat, machine.sync) if parts is None else DeviceDeltas(flat, machine.sync, parts)
         self.timeline = timeline_of(flat.device if parts is None else parts.own.device, clock)
@@ -117,6 +113,15 @@ class SyncExecutor:
         """Remove the optimizer hooks. Idempotent; instructions are still executed afterwards."""
         self._optimizers.close()
 
+    def has_lost_broker(self) -> bool:
+        """Return whether `broker_timeout_seconds` has expired. It stays true, since it may have cut a wait short."""
+        self._has_lost_broker |= self.comm_thread.watch.silent_seconds >= self._options.broker_timeout_seconds
+        return self._has_lost_broker
+
+    def should_stop(self) -> bool:
+        """Return whether a wait during training must end."""
+        return self._poll_stop() or self.has_lost_broker()
+
     # ----------------------------------------------------------------------------------------------------------- events
 
     def dispatch_events(self) -> None:
@@ -124,20 +129,19 @@ class SyncExecutor:
 
         The state counts as inconsistent meanwhile: an interrupt would lose events, so no checkpoint may follow it.
         """
-        if self.comm_thread.mailbox.failure is not None:
-            raise self.comm_thread.mailbox.failure
+        self.comm_thread.mailbox.raise_failure()
         was_inconsistent, self.is_inconsistent = self.is_inconsistent, True
         for event in self.comm_thread.mailbox.take():
             if isinstance(event, PayloadEncoded | PayloadFailed):
                 self._encoding.discard(event.id)
                 self._count_delta(event)
-                if isinstance(event, PayloadEncoded) and not event.is_zero and event.id != self._machine.encoding:
+                if isinstance(event, PayloadEncoded) and not event.is_zero and event.id != self.machine.encoding:
                     continue  # a no-op for the state machine; skipping it avoids CPU cache misses
             self.dispatch(event)
         self.is_inconsistent = was_inconsistent
 
     def _count_delta(self, event: PayloadEncoded | PayloadFailed) -> None:
-        machine, fragment = self._machine, event.id.fragment
+        machine, fragment = self.machine, event.id.fragment
         if fragment >= machine.sync.num_fragments:  # buffers may be finite while the parameters are not
             return
         if isinstance(event, PayloadEncoded):
@@ -153,12 +157,12 @@ class SyncExecutor:
         self.is_inconsistent = True
         if not self.comm_thread.mailbox.is_quiet:
             self.dispatch_events()
-        self.non_finite.count_step(step, self._machine.cursor, self.comm_thread.shards)
+        self.non_finite.count_step(step, self.machine.cursor, self.comm_thread.shards)
         if step.tokens:
             self.deltas.observe_step()
         else:
             self._check_buffers()
-        if not self._machine.count_step(step):
+        if not self.machine.count_step(step):
             self.dispatch(Boundary())
             self._await_versions()
         self.is_inconsistent = False
@@ -176,13 +180,13 @@ class SyncExecutor:
     def _inconsistency_error(self) -> Exception:
         """Return the error for use after an interrupted call, when a contribution could undo other learners' work."""
         return self.comm_thread.mailbox.failure or UsageError(
-            f"A step of worker {self._machine.learner} was interrupted halfway, so its sync state and parameters may "
+            f"A step of worker {self.machine.learner} was interrupted halfway, so its sync state and parameters may "
             "disagree. Restart this process from the last checkpoint."
         )
 
     def dispatch(self, event: Event) -> None:
         """Pass one event to the state machine and execute the resulting instructions."""
-        if instructions := self._machine.handle(event, self._clock.now()):
+        if instructions := self.machine.handle(event, self._clock.now()):
             self.execute(instructions)
 
     def _await_versions(self) -> None:
@@ -190,7 +194,7 @@ class SyncExecutor:
         if not self._awaited:
             return
         timer = StallTimer(self._await_seconds, self._clock.now, self.comm_thread.traffic.moved)
-        while self._awaited and not self._should_stop():
+        while self._awaited and not self.should_stop():
             self._wait(timer, f"the version with this worker's contribution to fragment {min(self._awaited)}")
             self.dispatch_events()
             self._awaited.clear()
@@ -200,7 +204,7 @@ class SyncExecutor:
         """Wait for an event or a stop request. Raises UnreachableError once the timer expires."""
         while not self.comm_thread.mailbox.wait(min(SLICE_SECONDS, timer.left())):
             if timer.left() > 0:
-                if self._should_stop():
+                if self.should_stop():
                     return
                 continue
             raise UnreachableError(
@@ -229,10 +233,10 @@ class SyncExecutor:
                     self._reset(instruction)
                     is_non_finite |= instruction.is_not_finite
                 case AskVersion(fragment=fragment):
-                    self.comm_thread.submit(FetchVersion(fragment))
+                    self.comm_thread.fetch_version(fragment)
                 case ForgetPayload(id=closed):
                     self.comm_thread.mailbox.open_fragments.discard(closed.fragment)
-                    self.comm_thread.submit(DropPayload(closed), is_urgent=False)
+                    self.comm_thread.drop_payload(closed)
                 case Await(fragment=fragment):
                     self._awaited.add(fragment)
                 case Log(level=level, event=event, fields=fields):
@@ -260,14 +264,14 @@ class SyncExecutor:
         taken = self.deltas.take(instruction, self.comm_thread.codec_of(instruction.fragment))
         self._encoding.add(instruction.id)
         self.comm_thread.mailbox.open_fragments.add(instruction.fragment)
-        self.comm_thread.submit(taken)
+        self.comm_thread.contribute(taken)
 
     def _apply(self, instruction: ApplyVersion) -> None:
         """Move the live parameters toward the newest version that the communication thread has built."""
         with self._optimizers.following(self.flat.parameters(instruction.fragment)):
             unneeded = self.deltas.follow(instruction.fragment, is_own=instruction.subtract is not None)
         if 4 * self.flat.num_values[instruction.fragment] >= MAPPED_BYTES_MIN:
-            self.comm_thread.submit(Discard(unneeded))
+            self.comm_thread.discard(unneeded)
 
     def _reset(self, instruction: Reset) -> None:
         self.comm_thread.estimate = None  # it counts the work that is discarded here
@@ -322,29 +326,29 @@ class SyncExecutor:
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 
-    def capture_checkpoint(
-        self, learner: str, incarnation: str, run: str, manifest_digest: str, tokens: int, *, is_last: bool = False
-    ) -> Checkpoint | None:
+    def capture_checkpoint(self, record: RunRecord, store: str, tokens: int, *, is_last: bool) -> Checkpoint | None:
         """Copy the learner's state. Return None while a payload is being encoded; retry at the next boundary.
 
         New contributions are held until then, so a retry soon succeeds. The last checkpoint, and those of a
         deterministic run, wait for the encoding instead. It may overwrite the tensors of the previous checkpoint.
         """
+        if self.is_inconsistent:
+            return None
         if self._encoding:
             self.dispatch_events()
         timer = StallTimer(self._await_seconds, self._clock.now, lambda: len(self._encoding))
-        must_wait = is_last or self._machine.sync.is_deterministic
+        must_wait = is_last or self.machine.sync.is_deterministic
         while self._encoding and must_wait:
             self._wait(timer, "this worker to encode a payload")
             self.dispatch_events()
-        self._machine.hold_contributions(is_held=bool(self._encoding))
+        self.machine.hold_contributions(is_held=bool(self._encoding))
         self._memory.rewind()
         deltas = {} if self._encoding else self.deltas.snapshots(self._memory)
         if self._encoding or self.deltas.is_inconsistent:
             return None
         self.check_model()
         self._check_local_parameters()  # the previous checkpoint has their only finite copy
-        states = self._machine.checkpoint_states()
+        states = self.machine.checkpoint_states()
         opened = [state.open.id for state in states if state.open is not None and state.open.has_payload]
         lives: dict[str, torch.Tensor] = {}
         lags: dict[str, torch.Tensor] = {}
@@ -353,13 +357,15 @@ class SyncExecutor:
                 kept.update(found)
         residuals = {fragment: delta.residual for fragment, delta in deltas.items() if delta.residual is not None}
         return Checkpoint(
-            learner=learner,
-            run=run,
-            manifest_digest=manifest_digest,
-            incarnation=incarnation,
-            num_steps=self._machine.num_steps,
+            learner=self.machine.learner,
+            run=record.run,
+            store=store,
+            record=self.comm_thread.watch.updated(record),
+            manifest_digest=record.manifest_digest,
+            incarnation=self._options.hello.incarnation,
+            num_steps=self.machine.num_steps,
             tokens=tokens,
-            cursor=dict(self._machine.cursor),
+            cursor=dict(self.machine.cursor),
             books=states,
             thetas={fragment: self._save_parameters(fragment) for fragment in deltas},
             anchors={fragment: delta.anchor for fragment, delta in deltas.items()},
@@ -415,7 +421,7 @@ class SyncExecutor:
             differences = self._restore_model(checkpoint)
         for text in dict.fromkeys(differences):
             self._log.warning("optimizer.differs", learner=checkpoint.learner, text=text)
-        for state in self._machine.fragments:
+        for state in self.machine.fragments:
             fragment = state.fragment
             if state.base is None:
                 continue

@@ -20,11 +20,7 @@ from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.checks.owner import Checks
 from isles.workers.learner.comm.new_run import NewRun
-from isles.workers.learner.environment import (
-    FromEnv,
-    default_checkpoint_dir,
-    worker_settings,
-)
+from isles.workers.learner.environment import FromEnv, worker_settings
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.sync.short_run import StepCount
 
@@ -84,6 +80,8 @@ class Options:
     """Whether the step that reaches the budget waits for the others' work, because no `BudgetDriver` ends the loop."""
     wanted_budget: Callable[[Budget, RunRecord], Budget] = lambda own, _: own
     """Maps the worker's own budget, and the run that it has joined, to the budget that this run would need."""
+    shares_thread: Callable[[], bool] = bool
+    """Set by the engine, to read `StepGate.is_thread_shared`."""
     planned_steps: StepCount | None = None
     """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
     epoch_steps: int = 0
@@ -92,10 +90,6 @@ class Options:
     def has_private_data(self, record: RunRecord) -> bool:
         """Return whether this learner or its run says so. Nothing about its rows may then leave the site."""
         return self.private_data or record.has_private_data
-
-    def drain_limit(self, total_seconds: float | None) -> float:
-        """Return the longest wait without progress in a drain that may take `total_seconds`."""
-        return self.drain_timeout_seconds if total_seconds is None else total_seconds
 
 
 def check_names(**names: str | None) -> None:
@@ -117,9 +111,10 @@ def site_size(argument: str, count: object, *, private_data: bool) -> int:
 
 
 def resolve_checkpoint_dir(folder: Path | str | FromEnv | None) -> Path | None:
-    """Return the checkpoint folder, or None for no checkpoints."""
+    """Return the checkpoint folder, or None. Unlike a worker, a `Learner` writes no files unless asked to."""
     if isinstance(folder, FromEnv):
-        return default_checkpoint_dir()
+        settings = worker_settings("checkpoint_dir")
+        return settings.checkpoint_dir if settings.model_fields_set else None
     return None if folder is None else Path(folder)
 
 

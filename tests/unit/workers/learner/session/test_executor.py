@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -35,13 +36,16 @@ class OnePayload:
         self.costs = CostMeter([1], shares_cpu=True)
         self.payloads = payloads
         self.shards = {}
+        self.watch = Mock(updated=lambda _: None)
 
     def codec_of(self, fragment):
         return "int8"
 
-    def submit(self, instruction: Any, *, is_urgent: bool = True) -> None:
-        if isinstance(instruction, Taken):
-            self.payloads[instruction.take.id] = encode("int8", instruction.delta.contribution(instruction.theta))
+    def contribute(self, taken: Taken) -> None:
+        self.payloads[taken.take.id] = encode("int8", taken.delta.contribution(taken.theta))
+
+    def fetch_version(self, fragment: int) -> None: ...
+    def drop_payload(self, closed: ContributionId) -> None: ...
 
 
 class Incarnation:
@@ -63,10 +67,8 @@ class Incarnation:
             num_steps=0 if kept is None else kept.num_steps,
         )
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
-        clock, log = ManualClock(), SilentLogger()
-        self.executor = SyncExecutor(
-            self.machine, self.flat, optimizer, tensors, should_stop=lambda: False, clock=clock, log=log
-        )
+        options = Mock(optimizers=[optimizer], clock=ManualClock(), hello=Mock(incarnation=incarnation))
+        self.executor = SyncExecutor(options, self.machine, self.flat, tensors, None, lambda: False, SilentLogger())
         comm_thread: Any = OnePayload({} if kept is None else dict(kept.payloads))
         self.executor.comm_thread = comm_thread
         self.payloads = comm_thread.payloads
@@ -84,9 +86,10 @@ class Incarnation:
             self.model.weight += 0.01 * torch.randn(5, 6)
         self.executor.take_step(StepReport(10, 1.0))
 
-    def capture_checkpoint(self, incarnation: str) -> Checkpoint:
+    def capture_checkpoint(self) -> Checkpoint:
         self.executor._encoding.clear()
-        checkpoint = self.executor.capture_checkpoint("us-0", incarnation, "toy", self.manifest.digest, 0)
+        record = Mock(run="toy", manifest_digest=self.manifest.digest)
+        checkpoint = self.executor.capture_checkpoint(record, "", 0, is_last=False)
         assert checkpoint is not None
         return checkpoint
 
@@ -106,7 +109,7 @@ def test_a_restarted_learner_matches_an_uninterrupted_one(rule: ApplyRule, tmp_p
     original.executor.deltas.advance(0, 1, first + 0.01, own, payload)
     assert original.machine.versions == {0: 0}
 
-    write_checkpoint(tmp_path, original.capture_checkpoint("aaaaaaaa"))
+    write_checkpoint(tmp_path, original.capture_checkpoint())
     kept = read_checkpoint(
         tmp_path, learner="us-0", run="toy", manifest_digest=original.manifest.digest, log=SilentLogger()
     )
