@@ -543,11 +543,11 @@ class Simulator:
     def apply(self, learner: Learner, fragment: int) -> None:
         version, values, is_in = learner.arrived.pop(fragment)
         opened = learner.opened.pop(fragment) if is_in else None
-        theta = learner.theta[fragment].copy()
         decoded = opened.decoded if opened is not None else None
-        change = learner.deltas[fragment].apply(version, values, decoded, lambda: theta)
+        delta, theta = learner.deltas[fragment], learner.theta[fragment]
+        delta.advance(version, values, decoded)
         with learner.directions[fragment].following():
-            learner.theta[fragment][:] = change.of(theta)
+            theta[:] = delta.follow(theta, is_own=decoded is not None)
         since = opened.contribution.base_version if opened else learner.since.get(fragment, learner.bases[fragment])
         learner.bases[fragment] = version
         if opened is not None:

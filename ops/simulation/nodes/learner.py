@@ -254,9 +254,7 @@ class LearnerActor:
             case events.SubmitDelta():
                 self._offer(instruction, now)
             case events.ApplyVersion(fragment, version, subtract):
-                change = self.accounts[fragment].follow(lambda: self.theta[fragment], is_own=subtract is not None)
-                if change is not None:
-                    self.theta[fragment] = change.of(self.theta[fragment])
+                self.theta[fragment] = self.accounts[fragment].follow(self.theta[fragment], is_own=subtract is not None)
                 self._forget_values_before(fragment, version)
             case events.Reset(fragment, version):
                 self._reset(fragment, version)
@@ -276,7 +274,7 @@ class LearnerActor:
 
     def _reset(self, fragment: int, version: int | None) -> None:
         self.num_resets += fragment in self.theta  # loading the first version is not a reset
-        self.theta[fragment] = self.accounts[fragment].reset().values
+        self.theta[fragment] = self.accounts[fragment].reset()
         self.worked[fragment] = 0
         if version is not None:
             self._forget_values_before(fragment, version)

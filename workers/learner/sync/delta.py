@@ -15,7 +15,6 @@ The vector type is generic: fp32 tensors in production, exact integers in tests.
 `delta_buffers` has the in-place equivalents.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Protocol, Self
 
@@ -29,31 +28,6 @@ class Vector(Protocol):
     def __add__(self, other: Self, /) -> Self: ...
     def __sub__(self, other: Self, /) -> Self: ...
     def __mul__(self, factor: float, /) -> Self: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Subtract[V: Vector]:
-    """An update that subtracts a correction, which does not depend on the live parameters."""
-
-    correction: V
-
-    def of(self, theta: V) -> V:
-        """Return the new live parameters."""
-        return theta - self.correction
-
-
-@dataclass(frozen=True, slots=True)
-class Replace[V: Vector]:
-    """An update that overwrites the live parameters."""
-
-    values: V
-
-    def of(self, theta: V) -> V:
-        """Return the new live parameters."""
-        return self.values
-
-
-type Change[V: Vector] = Subtract[V] | Replace[V]
 
 
 @dataclass(slots=True)
@@ -115,35 +89,24 @@ class PendingDelta[V: Vector]:
             self.open = None
 
     def is_rebased(self, *, is_own: bool) -> bool:
-        """Return whether the update is independent of theta. `is_own` means that the version contains local work."""
+        """Return whether `follow` only subtracts the residual. `is_own` means that the version has local work."""
         return self.rule == "rebase" or (self.rule == "hybrid" and not is_own)
 
-    def follow(self, theta: Callable[[], V], *, is_own: bool) -> Change[V] | None:
-        """Return the update that moves the live parameters toward the anchor, or None if there is none.
-
-        `theta` reads the parameters and is called only by rules that need them.
-        """
+    def follow(self, theta: V, *, is_own: bool) -> V:
+        """Return the live parameters `theta`, moved toward the anchor."""
         if self.is_rebased(is_own=is_own):  # new theta = anchor - U: the parameters hold the whole delta
             correction, self.residual = self.residual, None
-            return None if correction is None else Subtract(correction)
-        before = theta()
+            return theta if correction is None else theta - correction
         after = self.anchor
         if self.rule != "overwrite":
-            after = before * self.alpha + self.anchor * (1.0 - self.alpha)
-        moved = after - before
+            after = theta * self.alpha + self.anchor * (1.0 - self.alpha)
+        moved = after - theta
         self.residual = moved if self.residual is None else self.residual + moved
         if self.accounting == "published":
             self.residual = None
-        return Replace(after)
+        return after
 
-    def apply(self, version: int, newer: V, merged: V | None, theta: Callable[[], V]) -> Change[V]:
-        """Call `advance`, then `follow`."""
-        self.advance(version, newer, merged)
-        change = self.follow(theta, is_own=merged is not None)
-        assert change is not None, "advance always leaves a residual"
-        return change
-
-    def reset(self) -> Replace[V]:
-        """Discard all unmerged work: the live parameters become the anchor."""
+    def reset(self) -> V:
+        """Discard all unmerged work, and return the new live parameters: the anchor."""
         self.residual = self.open = None
-        return Replace(self.anchor)
+        return self.anchor

@@ -13,7 +13,6 @@ of memory: its correction overwrites the old anchor, unless that still has a rea
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
 from threading import Lock
 from typing import Final
 
@@ -33,7 +32,7 @@ from isles.workers.learner.devices.pinned import allocate_plain
 from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
 from isles.workers.learner.sync.changing_buffers import ChangingBuffers
 from isles.workers.learner.sync.decay import shares_of
-from isles.workers.learner.sync.delta import PendingDelta, Replace
+from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.directions import Directions
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.sync.parts import Quantised
@@ -273,7 +272,7 @@ class DeltaBuffers:
             self._corrections.pop(fragment, None)
             if directions := self._directions.get(fragment):
                 directions.forget()
-            self._flat.scatter(fragment, self._deltas[fragment].reset().values)
+            self._flat.scatter(fragment, self._deltas[fragment].reset())
             if fragment in self._averaged:
                 self._averaged[fragment].reset(self._deltas[fragment].version)
 
@@ -306,9 +305,7 @@ class DeltaBuffers:
         for bucket in self._flat.buckets(fragment):
             span = bucket.values
             part = replace(delta, anchor=delta.anchor[span], residual=None if residual is None else residual[span])
-            change = part.follow(partial(self._flat.gather_bucket, bucket), is_own=True)
-            assert isinstance(change, Replace)
-            self._flat.scatter_bucket(bucket, change.values)
+            self._flat.scatter_bucket(bucket, part.follow(self._flat.gather_bucket(bucket), is_own=True))
             if part.residual is not None:
                 out[span] = part.residual
         delta.residual = None if delta.accounting == "published" else out

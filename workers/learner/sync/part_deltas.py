@@ -33,7 +33,7 @@ from isles.workers.learner.devices.host_memory import HostMemory
 from isles.workers.learner.devices.pinned import Parcel, ParcelPool, fetch, has_streams, store
 from isles.workers.learner.devices.side_stream import SideStream
 from isles.workers.learner.devices.uploads import upload
-from isles.workers.learner.sync.delta import PendingDelta, Replace, Subtract
+from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.parcels import Received, contribution_layout, receive
 from isles.workers.learner.sync.window_state import WindowState
 from isles.workers.learner.tensors.dtensors import Part
@@ -219,16 +219,18 @@ class PartDeltas:
             if anchor is not None and at < num_updates:
                 anchor -= negated
             residual = negated if residual is None else negated.add_(residual)
-        delta = replace(self._rule, anchor=self._rule.anchor if anchor is None else anchor, residual=residual)
         with state.directions.following():
-            match delta.follow(state.read, is_own=is_own):
-                case Subtract(correction):
-                    state.subtract(correction)
-                case Replace(values):
-                    state.write(values)
+            if not self._rule.is_rebased(is_own=is_own):
+                assert anchor is not None
+                delta = replace(self._rule, anchor=anchor, residual=residual)
+                state.write(delta.follow(state.read(), is_own=is_own))
+                residual = delta.residual
+            elif residual is not None:
+                state.subtract(residual)
+                residual = None
         if anchor is not None and state.anchor is not None:
             store(state.anchor, anchor)
-        self._keep_residual(state, delta.residual)
+        self._keep_residual(state, residual)
 
     def drop(self, fragment: int, numbers: Sequence[int]) -> None:
         """Free received payloads that will not be followed."""

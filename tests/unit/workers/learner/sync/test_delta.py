@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Accounting, ApplyRule, SyncSettings
-from isles.workers.learner.sync.delta import PendingDelta, Replace, Subtract
+from isles.workers.learner.sync.delta import PendingDelta, Vector
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 EXACT = st.integers(-1000, 1000).map(Fraction)
@@ -36,6 +36,11 @@ class Exact:
         return Exact(self.value * Fraction(factor))
 
 
+def apply[V: Vector](pending: PendingDelta[V], version: int, newer: V, merged: V | None, theta: V) -> V:
+    pending.advance(version, newer, merged)
+    return pending.follow(theta, is_own=merged is not None)
+
+
 def reference_theta(rule: ApplyRule, theta: Fraction, theta_w: Fraction, unmerged: Fraction, is_own: bool) -> Fraction:
     """Return the live parameters after a version, by the rules' definitions. `unmerged` is U after subtraction."""
     if rule == "overwrite":
@@ -57,14 +62,14 @@ def test_exact_accounting_keeps_all_unmerged_work(rule: ApplyRule, events: list[
             unmerged += value
         elif event == "reset":
             pending.advance(version, Exact(value))
-            theta = pending.reset().values
+            theta = pending.reset()
             unmerged = Fraction(0)
             assert theta.value == value
         else:
             merged = Exact(pending.contribution(theta).value // 2) if event == "apply own" else None
             unmerged -= merged.value if merged else 0
             expected = reference_theta(rule, theta.value, value, unmerged, merged is not None)
-            theta = pending.apply(version, Exact(value), merged, lambda now=theta: now).of(theta)
+            theta = apply(pending, version, Exact(value), merged, theta)
             assert theta.value == expected
             assert (pending.version, pending.anchor.value) == (version, value)
         assert pending.contribution(theta).value == unmerged
@@ -81,7 +86,7 @@ def test_parameters_may_follow_versions_later(rule: ApplyRule, events: list[tupl
             theta = theta - Exact(value)
             unmerged += value
         elif event == "reset":
-            theta, unmerged = pending.reset().values, Fraction(0)
+            theta, unmerged = pending.reset(), Fraction(0)
             assert theta is pending.anchor
         elif event.startswith("advance"):
             merged = Exact(pending.contribution(theta).value // 2) if event == "advance own" else None
@@ -90,8 +95,7 @@ def test_parameters_may_follow_versions_later(rule: ApplyRule, events: list[tupl
         else:
             is_own = event == "follow own"
             expected = reference_theta(rule, theta.value, pending.anchor.value, unmerged, is_own)
-            change = pending.follow(lambda now=theta: now, is_own=is_own)
-            theta = theta if change is None else change.of(theta)
+            theta = pending.follow(theta, is_own=is_own)
             assert theta.value == expected
         assert pending.contribution(theta).value == unmerged
 
@@ -104,30 +108,21 @@ def test_rebase_never_leaves_a_residual(events: list[tuple[str, Fraction]]) -> N
             theta = theta + Exact(value)
         elif event.startswith("apply"):
             merged = Exact(Fraction(1)) if event == "apply own" else None
-            theta = pending.apply(version, Exact(value), merged, lambda now=theta: now).of(theta)
+            theta = apply(pending, version, Exact(value), merged, theta)
         assert pending.residual is None
-
-
-def test_rebase_does_not_read_the_live_parameters() -> None:
-    def refuse() -> Exact:
-        raise AssertionError("the live parameters were read")
-
-    for merged in (None, Exact(Fraction(3))):
-        change = PendingDelta(Exact(Fraction(1))).apply(1, Exact(Fraction(5)), merged, refuse)
-        assert isinstance(change, Subtract)
 
 
 def test_hybrid_blends_own_versions_and_rebases_on_others() -> None:
     pending = PendingDelta(Exact(Fraction(0)), rule="hybrid")
-    assert isinstance(pending.apply(1, Exact(Fraction(1)), None, lambda: Exact(Fraction(9))), Subtract)
-    assert isinstance(pending.apply(2, Exact(Fraction(2)), Exact(Fraction(1)), lambda: Exact(Fraction(9))), Replace)
+    assert apply(pending, 1, Exact(Fraction(1)), None, Exact(Fraction(9))).value == 9 + 1
+    assert apply(pending, 2, Exact(Fraction(2)), Exact(Fraction(1)), Exact(Fraction(9))).value == Fraction(9 + 2, 2)
 
 
 @pytest.mark.parametrize("rule", RULES)
 def test_published_accounting_has_no_residual(rule: ApplyRule) -> None:
     pending = PendingDelta(Exact(Fraction(0)), rule=rule, accounting="published")
     theta = Exact(Fraction(-8))
-    theta = pending.apply(1, Exact(Fraction(4)), Exact(Fraction(6)), lambda: theta).of(theta)
+    theta = apply(pending, 1, Exact(Fraction(4)), Exact(Fraction(6)), theta)
     assert pending.residual is None
     kept = {"rebase": Fraction(2), "overwrite": Fraction(0), "blend": Fraction(6), "hybrid": Fraction(6)}
     assert pending.contribution(theta).value == kept[rule]
@@ -152,11 +147,11 @@ def test_an_open_contribution_is_subtracted_once_and_never_after_a_reset() -> No
 def test_a_change_of_rule_keeps_unmerged_work(before: ApplyRule, after: ApplyRule, numbers: list[Fraction]) -> None:
     start, first, stepped, second, own = map(Exact, numbers)
     pending = PendingDelta.under(SyncSettings(apply_rule=before), start)
-    theta = pending.apply(1, first, None, lambda: stepped).of(stepped)
+    theta = apply(pending, 1, first, None, stepped)
     unmerged = pending.contribution(theta)
     resumed = PendingDelta.under(SyncSettings(apply_rule=after), pending.anchor, pending.residual)
     assert resumed.contribution(theta).value == unmerged.value
-    theta = resumed.apply(2, second, own, lambda: theta).of(theta)
+    theta = apply(resumed, 2, second, own, theta)
     assert resumed.contribution(theta).value == (unmerged - own).value
 
 
@@ -192,9 +187,8 @@ def test_float32_matches_a_float64_reference(rule: ApplyRule, accounting: Accoun
             theta_w = double.anchor - draw(0.01).double()
             decoded = (double.contribution(theta_double) * 0.9).float() if index % 2 else None
             wide = None if decoded is None else decoded.double()
-            change = single.apply(index, theta_w.float(), decoded, lambda now=theta: now)
-            theta = change.of(theta)
-            theta_double = double.apply(index, theta_w, wide, lambda now=theta_double: now).of(theta_double)
+            theta = apply(single, index, theta_w.float(), decoded, theta)
+            theta_double = apply(double, index, theta_w, wide, theta_double)
     assert theta.dtype == torch.float32
     torch.testing.assert_close(theta.double(), theta_double, atol=2e-6, rtol=0)
     torch.testing.assert_close(

@@ -13,7 +13,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Accounting, ApplyRule, SyncSettings
-from isles.workers.learner.sync.delta import PendingDelta, Subtract
+from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
@@ -58,12 +58,12 @@ class DeltaHarness:
 
     def follow(self, *, is_own: bool = False) -> None:
         self.deltas.follow(0, is_own=is_own)
-        theta = self.twin.gather(0)
-        change = self.reference.follow(lambda: theta, is_own=is_own)
-        if isinstance(change, Subtract):
-            self.twin.subtract(0, self.twin.views(0, change.correction))
-        elif change is not None:
-            self.twin.scatter(0, change.values)
+        correction = self.reference.residual
+        theta = self.reference.follow(self.twin.gather(0), is_own=is_own)
+        if not self.reference.is_rebased(is_own=is_own):
+            self.twin.scatter(0, theta)
+        elif correction is not None:
+            self.twin.subtract(0, self.twin.views(0, correction))
 
     def check(self) -> None:
         """Check that both hold the same bits."""
@@ -217,3 +217,14 @@ def test_a_held_lock_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     may_end.set()
     thread.join(WAIT_SECONDS)
     harness.deltas.follow(0, is_own=False)
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_rebase_makes_no_copy_of_the_live_parameters(monkeypatch: pytest.MonkeyPatch, is_own: bool) -> None:
+    harness = DeltaHarness()
+    harness.deltas.borrow(OWN)
+    harness.advance(4, is_own=is_own)
+    with monkeypatch.context() as patch:
+        patch.setattr(harness.flat, "gather_bucket", lambda *_: pytest.fail("the live parameters were read"))
+        harness.follow(is_own=is_own)
+    harness.check()

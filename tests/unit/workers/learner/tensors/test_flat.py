@@ -9,7 +9,7 @@ from torch import nn
 from isles.proto.errors import ManifestError
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import ApplyRule
-from isles.workers.learner.sync.delta import PendingDelta, Subtract
+from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
 
@@ -240,11 +240,13 @@ def test_no_rule_loses_work_to_rounding(dtype: torch.dtype, rule: ApplyRule) -> 
         owed += before - flat.gather(0).double()  # the inner step, including its rounding
         decoded = pending.contribution(flat.gather(0)) * 0.75 if turn % 3 else None
         newer = pending.anchor + torch.randn(256, generator=generator) / 4096  # below the resolution of bfloat16
-        change = pending.apply(turn + 1, newer, decoded, lambda: flat.gather(0))
-        if isinstance(change, Subtract):
-            flat.subtract(0, flat.views(0, change.correction))
+        pending.advance(turn + 1, newer, decoded)
+        correction, is_own = pending.residual, decoded is not None
+        theta = pending.follow(flat.gather(0), is_own=is_own)
+        if pending.is_rebased(is_own=is_own):
+            flat.subtract(0, flat.views(0, correction))
         else:
-            flat.scatter(0, change.values)
+            flat.scatter(0, theta)
         owed -= 0.0 if decoded is None else decoded.double()
         assert torch.allclose(pending.contribution(flat.gather(0)).double(), owed, rtol=0, atol=2e-5 * (turn + 1) / 10)
 
