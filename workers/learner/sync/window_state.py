@@ -32,7 +32,6 @@ class WindowState:
         """Where the last residual was kept. Some rules have none between rounds."""
         self._slots = [slots[piece.place.name] for piece in window.pieces]
         self._device = device
-        self._is_rounded = any(slot.is_rounded for slot in self._slots)
         self._samples = [_Samples(views, device) for views in _sample_views(window)] if window.is_owned else []
         self.directions = Directions(window, lambda piece: piece.in_held(slots[piece.place.name].live), device)
 
@@ -42,20 +41,11 @@ class WindowState:
         if buffer is None and self._device == HOST:
             buffer = allocate_plain(4 * size).view(torch.float32)
         out = torch.empty(size, dtype=torch.float32, device=self._device) if buffer is None else buffer[:size]
-        groups = self._operands(out, is_writing=False)
-        if self._is_plain(groups):
-            torch.foreach.copy_(*zip(*groups, strict=True))
-        else:
-            read_exact(groups)
+        read_exact(self._operands(out, is_writing=False))
         return out
 
     def subtract(self, correction: Tensor) -> None:
-        groups = self._operands(correction, is_writing=True)
-        if self._is_plain(groups):
-            corrections, lives = zip(*groups, strict=True)
-            torch.foreach.sub_(lives, corrections)
-        else:
-            subtract_exact(groups)
+        subtract_exact(self._operands(correction, is_writing=True))
 
     def write(self, values: Tensor) -> None:
         write_exact(self._operands(values, is_writing=True))
@@ -77,10 +67,6 @@ class WindowState:
     def _operands(self, vector: Tensor, *, is_writing: bool) -> list[Operands]:
         parts = zip(self.window.pieces, self._slots, self.window.views(vector), strict=True)
         return [(view, *map(piece.in_held, slot.tensors(is_writing=is_writing))) for piece, slot, view in parts]
-
-    def _is_plain(self, groups: list[Operands]) -> bool:
-        """Return whether one call can handle all tensors. The script may have moved one."""
-        return not self._is_rounded and all(values.device == live.device for values, live in groups)
 
 
 class _Samples:

@@ -11,14 +11,7 @@ from isles.proto.rules.sizing import FRAGMENT_VALUES
 from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, allows_threads
-from isles.workers.learner.tensors.slots import (
-    Parts,
-    TensorSlot,
-    operands,
-    read_exact,
-    subtract_exact,
-    write_exact,
-)
+from isles.workers.learner.tensors.slots import Parts, TensorSlot, operands, read_exact, subtract_exact, write_exact
 from isles.workers.learner.tensors.swap import WeightSwap
 
 BUCKET_VALUES: Final = 1 << 21
@@ -147,11 +140,8 @@ class FlatModel:
 
     @torch.no_grad()
     def subtract(self, fragment: int, correction: FlatViews) -> None:
-        """Subtract `correction` from a fragment's exact values, in one allocation-free pass where possible."""
-        if (native_params := self._exact_on_host(fragment)) is not None:
-            torch.foreach.sub_(native_params, correction.parts)
-        else:
-            subtract_exact(operands(list(zip(self._slots[fragment], correction.parts, strict=True)), is_writing=True))
+        """Subtract `correction` from a fragment's exact values."""
+        subtract_exact(operands(list(zip(self._slots[fragment], correction.parts, strict=True)), is_writing=True))
 
     @torch.no_grad()
     def is_finite(self, fragment: int) -> bool:
@@ -183,16 +173,6 @@ class FlatModel:
         for slot in self._slots[fragment]:
             if slot.dtype != torch.float32 and slot.place.name in native_params:
                 slot.restore(native_params[slot.place.name], residuals.get(slot.place.name))
-
-    def _exact_on_host(self, fragment: int) -> list[torch.Tensor] | None:
-        """Return a fragment's live tensors, or None unless all are on the host and have an exact dtype."""
-        native_params = []
-        for slot in self._slots[fragment]:
-            live = slot.live
-            if slot.is_rounded or not live.is_cpu:
-                return None
-            native_params.append(live)
-        return native_params
 
     def _whole(self, fragment: int) -> Bucket:
         return Bucket(fragment, slice(0, len(self._slots[fragment])), slice(0, self.num_values[fragment]))

@@ -171,8 +171,11 @@ def operands(parts: Parts, *, is_writing: bool) -> list[Operands]:
     return [(values, *slot.tensors(is_writing=is_writing)) for slot, values in parts]
 
 
-def read_exact(groups: Iterable[Operands]) -> None:
+def read_exact(groups: Sequence[Operands]) -> None:
     """Copy the exact values into the float32 tensors."""
+    if _are_plain(groups):
+        torch.foreach.copy_(*zip(*groups, strict=True))
+        return
     for out, live, *residual in _bounded(groups):
         if out.device == live.device or (not residual and live.dtype == torch.float32):
             exact = out.copy_(live)
@@ -195,8 +198,12 @@ def write_exact(groups: Iterable[Operands]) -> None:
             live.copy_(values)
 
 
-def subtract_exact(groups: Iterable[Operands]) -> None:
+def subtract_exact(groups: Sequence[Operands]) -> None:
     """Subtract corrections from the exact values."""
+    if _are_plain(groups):
+        corrections, lives = zip(*groups, strict=True)
+        torch.foreach.sub_(lives, corrections)
+        return
     for values, live, *residual in _bounded(groups):
         correction = fetch(values, live.device)
         if residual:
@@ -205,6 +212,11 @@ def subtract_exact(groups: Iterable[Operands]) -> None:
             store(residual[0], exact.sub_(live))
         else:
             live.sub_(correction)
+
+
+def _are_plain(groups: Sequence[Operands]) -> bool:
+    """Return whether one call can handle all tensors, without temporary memory."""
+    return bool(groups) and all(not residual and values.device == live.device for values, live, *residual in groups)
 
 
 def _bounded(groups: Iterable[Operands]) -> Iterator[Operands]:
