@@ -593,7 +593,7 @@ class Simulator:
         pending = learner.deltas[fragment]
         if values is not None:
             pending.advance(version, values)
-        learner.theta[fragment][:] = pending.reset().values
+        learner.theta[fragment][:] = pending.reset()
         learner.directions[fragment].forget()
         self.fleet.begin_again(learner.member)
         learner.bases[fragment], learner.steps[fragment], learner.decays[fragment] = version, 0, ()

@@ -216,7 +216,7 @@ def subtract_exact(groups: Sequence[Operands]) -> None:
 
 def _are_plain(groups: Sequence[Operands]) -> bool:
     """Return whether one call can handle all tensors, without temporary memory."""
-    return bool(groups) and all(not residual and values.device == live.device for values, live, *residual in groups)
+    return bool(groups) and all(live.dtype in EXACT_DTYPES and live.device == one.device for one, live, *_ in groups)
 
 
 def _bounded(groups: Iterable[Operands]) -> Iterator[Operands]:
