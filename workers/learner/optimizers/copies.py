@@ -13,6 +13,7 @@ classification is checkpointed.
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -33,41 +34,45 @@ PARTIAL_VALUES_MIN: Final = 32
 PLAIN: Final = ("torch.optim", "isles.workers.trainer.optim.muon")
 """Optimizers of these modules compute with no parameter copies. Wrappers around them are still inspected."""
 LOOSE: Final = "@"
-"""Begins the key of tensors outside `state`, which a checkpoint lacks."""
+"""Begins the name of tensors outside `state`, which a checkpoint lacks."""
 _NO_COPIES: Final = nullcontext()
 
 
 class OptimizerParamCopies:
-    """The parameter copies of an optimizer and those that it wraps. Use it only on the training thread."""
+    """The parameter copies of optimizers and those that they wrap. Use it only on the training thread."""
 
-    def __init__(self, optimizer: Optimizer) -> None:
-        self._optimizer = optimizer
-        self._is_plain = type(optimizer).__module__.startswith(PLAIN)
-        self._hooks = ExitStack()
-        self._has_inspected = self._is_replayed = False
+    def __init__(self, *optimizers: Optimizer) -> None:
         self.is_copy_by_key: dict[str, bool] = {}
-        """Optimizer state key -> whether it holds parameter copies."""
+        """Optimizer state key -> whether it holds parameter copies. It is replaced, and never changed in place."""
+        self._optimizers = {f"{number}." if optimizers[1:] else "": one for number, one in enumerate(optimizers)}
+        """By the prefix of their keys, which also stands for them in the following fields."""
+        self._searched = [key for key, one in self._optimizers.items() if not type(one).__module__.startswith(PLAIN)]
+        self._stepped: set[str] = set()
+        self._replayed: set[str] = set()
+        self._hooks = ExitStack()
 
     def start(self) -> None:
-        """Install a hook that inspects the state after the optimizer's first step."""
-        nested = nested_optimizers([self._optimizer])
-        self._hooks = Subscriber(replayed=self._after_replay).follow(nested)
-        if not self._is_plain:  # a wrapper's state is complete only after its own step
-            self._hooks.enter_context(Subscriber(after=self._after_step).follow([*filter(has_hooks, nested)][:1]))
+        """Install hooks that inspect the state after each optimizer's first step."""
+        for prefix, optimizer in self._optimizers.items():
+            nested = nested_optimizers([optimizer])
+            self._hooks.enter_context(Subscriber(replayed=partial(self._replayed.add, prefix)).follow(nested))
+            if prefix in self._searched:  # a wrapper's state is complete only after its own step
+                outermost = [*filter(has_hooks, nested)][:1]
+                self._hooks.enter_context(Subscriber(after=partial(self._after_step, prefix)).follow(outermost))
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
         self._hooks.close()
 
-    def following(self, parameters: Iterable[nn.Parameter]) -> AbstractContextManager[None]:
+    def following(self, parameters: Sequence[nn.Parameter]) -> AbstractContextManager[None]:
         """Return a context that, on exit, adds the parameters' changes to their copies.
 
         If a change is not finite, the copies are set to the parameter's new value.
         """
-        return _NO_COPIES if self._is_plain else self._following(parameters)
+        return self._following(parameters) if self._searched else _NO_COPIES
 
     @contextmanager
-    def _following(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+    def _following(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
         self.inspect()
         followed = [(one, one.detach().clone(), copies) for one, copies in self._find(parameters).items()]
         yield
@@ -84,62 +89,57 @@ class OptimizerParamCopies:
     def restoring(self) -> Iterator[None]:
         """On exit, set the copies outside `state` to the parameters, which a checkpoint has replaced."""
         self.inspect()
-        known = {key: flag for key, flag in self.is_copy_by_key.items() if key.startswith(LOOSE)}
+        known = {key: flag for key, flag in self.is_copy_by_key.items() if _is_loose(key)}
         yield
-        self.is_copy_by_key = known | self.is_copy_by_key
+        self.is_copy_by_key = {**known, **self.is_copy_by_key}
         with torch.no_grad():
-            for parameter, key, value in () if self._is_plain else self._entries():
-                if key.startswith(LOOSE) and self.is_copy_by_key.get(key) and _is_alike(parameter, value):
+            for parameter, key, value in self._entries(self._searched):
+                if _is_loose(key) and self.is_copy_by_key.get(key) and _is_alike(parameter, value):
                     value.copy_(parameter.reshape(value.shape))
 
-    def forget(self, parameters: Iterable[nn.Parameter]) -> None:
+    def forget(self, parameters: Sequence[nn.Parameter]) -> None:
         """Clear the optimizer state of these parameters. A wrapper's state is kept, since it cannot be rebuilt.
 
         A CUDA graph would go on writing to freed tensors, so the state that one may hold is set to zero instead.
         """
-        owners = [(one, _is_capturable(one)) for one in nested_optimizers([self._optimizer]) if not is_wrapper(one)]
-        for parameter in parameters:
-            for owner, is_capturable in owners:
-                if parameter.is_cuda and (is_capturable or self._is_replayed):
-                    self._zero(parameter, owner.state.get(parameter, {}))
-                else:
-                    owner.state.pop(parameter, None)
+        for prefix, optimizer in self._optimizers.items():
+            for owner in (one for one in nested_optimizers([optimizer]) if not is_wrapper(one)):
+                may_be_held = prefix in self._replayed or _is_capturable(owner)
+                for parameter in parameters:
+                    if parameter.is_cuda and may_be_held:
+                        self._zero(prefix, parameter, owner.state.get(parameter, {}))
+                    else:
+                        owner.state.pop(parameter, None)
 
     @torch.no_grad()
-    def _zero(self, parameter: Tensor, state: Mapping[str, Any]) -> None:
+    def _zero(self, prefix: str, parameter: Tensor, state: Mapping[str, Any]) -> None:
         """Leave the copies, which follow the parameter, and its own values, which the state may refer to."""
         for key, value in state.items():
-            is_kept = not isinstance(value, Tensor) or self.is_copy_by_key.get(key)
+            is_kept = not isinstance(value, Tensor) or self.is_copy_by_key.get(f"{prefix}{key}")
             if not is_kept and local(value).data_ptr() != local(parameter).data_ptr():
                 value.zero_()
 
-    def _after_replay(self) -> None:
-        self._is_replayed = True
+    def _after_step(self, prefix: str, _: Optimizer) -> None:
+        if not (prefix in self._stepped or torch.compiler.is_compiling() or is_capturing()):
+            self._stepped.add(prefix)
+            self.inspect([prefix])
 
-    def _after_step(self, *_: Any) -> None:
-        if self._has_inspected or torch.compiler.is_compiling() or is_capturing():
-            return
-        self._has_inspected = True
-        self.inspect()
-
-    def inspect(self) -> None:
-        """Classify the state keys that are not classified yet."""
-        if self._is_plain:
-            return
+    def inspect(self, prefixes: Sequence[str] = ()) -> None:
+        """Classify the state keys that are not classified yet, of the optimizers with these `prefixes` or of all."""
         found: dict[str, list[tuple[Tensor, Any]]] = {}
-        for parameter, key, value in self._entries():
+        for parameter, key, value in self._entries(prefixes or self._searched):
             if key not in self.is_copy_by_key:
                 found.setdefault(key, []).append((parameter, value))
         for key, pairs in found.items():
             if (verdict := _classify(pairs)) is not None:
-                self.is_copy_by_key[key] = verdict
+                self.is_copy_by_key = {**self.is_copy_by_key, key: verdict}
 
-    def _find(self, parameters: Iterable[nn.Parameter]) -> dict[Tensor, list[Tensor]]:
+    def _find(self, parameters: Sequence[nn.Parameter]) -> dict[Tensor, list[Tensor]]:
         """Return parameter -> its distinct copies, excluding tensors that share the parameter's memory."""
         if not any(self.is_copy_by_key.values()):
             return {}
         found: dict[Tensor, dict[int, Tensor]] = {}
-        for parameter, key, value in self._entries(parameters):
+        for parameter, key, value in self._entries(self._searched, parameters):
             if (
                 self.is_copy_by_key.get(key)
                 and _is_alike(parameter, value)
@@ -148,14 +148,19 @@ class OptimizerParamCopies:
                 found.setdefault(parameter, {})[value.data_ptr()] = value
         return {parameter: list(copies.values()) for parameter, copies in found.items()}
 
-    def _entries(self, parameters: Iterable[nn.Parameter] | None = None) -> Iterator[tuple[Tensor, str, Any]]:
-        if parameters is None:
-            parameters = _parameters_of(self._optimizer.param_groups)
-        tables = _tables(self._optimizer)
-        for parameter in parameters:
-            for state in tables:
-                for key, one in _leaves(state.get(parameter)):
-                    yield local(parameter), key, local(one)
+    def _entries(
+        self, prefixes: Sequence[str], parameters: Sequence[Tensor] | None = None
+    ) -> Iterator[tuple[Tensor, str, Any]]:
+        for prefix in prefixes:
+            tables = _tables(optimizer := self._optimizers[prefix])
+            for parameter in _parameters_of(optimizer.param_groups) if parameters is None else parameters:
+                for state in tables:
+                    for key, one in _leaves(state.get(parameter)):
+                        yield local(parameter), prefix + key, local(one)
+
+
+def _is_loose(key: str) -> bool:
+    return key.lstrip("0123456789.").startswith(LOOSE)
 
 
 def _members(owner: object) -> Iterator[tuple[str, Any]]:

@@ -1,11 +1,9 @@
 """Treat a learner's one or more inner optimizers as a unit."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
@@ -39,17 +37,13 @@ def uses_muon(optimizers: Sequence[Optimizer]) -> bool:
     return any("muon" in kind.__name__.lower() for one in nested_optimizers(optimizers) for kind in type(one).__mro__)
 
 
-class InnerOptimizers:
+class InnerOptimizers(OptimizerParamCopies):
     """The optimizers' state and their copies of the parameters. Use it only on the training thread."""
 
     def __init__(self, given: Optimizer | Sequence[Optimizer]) -> None:
         self.members = as_optimizers(given)
+        super().__init__(*self.members)
         self._is_single = len(self.members) == 1
-        self._copies = {
-            "" if self._is_single else f"{number}.": OptimizerParamCopies(one)
-            for number, one in enumerate(self.members)
-        }
-        """By the prefix of the optimizer's keys in `is_copy_by_key`."""
         self.name = " + ".join(type(one).__name__ for one in self.members)
 
     @cached_property
@@ -60,39 +54,7 @@ class InnerOptimizers:
     def start(self) -> None:
         """Note the script's settings, and install the hooks that find parameter copies."""
         _ = self.declared
-        for copies in self._copies.values():
-            copies.start()
-
-    def close(self) -> None:
-        """Remove the hooks. Idempotent."""
-        for copies in self._copies.values():
-            copies.close()
-
-    @contextmanager
-    def following(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """On exit, add the parameters' changes to their copies."""
-        with ExitStack() as stack:
-            for copies in self._copies.values():
-                stack.enter_context(copies.following(parameters))
-            yield
-
-    @contextmanager
-    def restoring(self) -> Iterator[None]:
-        """Enclose `load` and the restoring of the parameters, so that copies which were not saved follow."""
-        with ExitStack() as stack:
-            for copies in self._copies.values():
-                stack.enter_context(copies.restoring())
-            yield
-
-    def forget(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Clear the state of these parameters."""
-        for copies in self._copies.values():
-            copies.forget(parameters)
-
-    @property
-    def is_copy_by_key(self) -> dict[str, bool]:
-        """State key -> whether it holds parameter copies."""
-        return {prefix + key: flag for prefix, one in self._copies.items() for key, flag in one.is_copy_by_key.items()}
+        super().start()
 
     def save(self, memory: HostMemory = NEW_MEMORY) -> dict[str, Any]:
         """Return a host copy of the state. Raises ConfigError if it cannot be checkpointed."""
@@ -111,14 +73,6 @@ class InnerOptimizers:
         self.adopt(is_copy_by_key)
         return texts
 
-    def inspect(self) -> None:
-        """Look for parameter copies in the state that is new."""
-        for copies in self._copies.values():
-            copies.inspect()
-
     def adopt(self, is_copy_by_key: Mapping[str, bool]) -> None:
         """Take over which state holds parameter copies, from a checkpoint or another rank."""
-        for prefix, copies in self._copies.items():
-            copies.is_copy_by_key = {
-                key.removeprefix(prefix): flag for key, flag in is_copy_by_key.items() if key.startswith(prefix)
-            }
+        self.is_copy_by_key = dict(is_copy_by_key)
