@@ -1,8 +1,11 @@
 """Make the outer step apply the inner optimizers' weight decay once, although it lengthens the deltas.
 
 Where each step takes a known share of every value, that share is counted and reported, and the outer keeps it out of
-its step. A report that is too large for some values makes those grow without end. Any other decay is therefore thinned
-instead: see `decay_thinning`. The steps of a CUDA graph can be counted, but not thinned.
+its step. A report that is too large for some values makes those grow without end.
+
+Any other decay is therefore thinned. The outer lengthens every delta about G times, so only one step in G decays.
+Unlike a smaller `weight_decay`, that changes nothing about those steps: 16-bit weights round their decay as on one
+machine, and a compiled update meets just two values. The steps of a CUDA graph can be counted, but not thinned.
 """
 
 import math
@@ -18,6 +21,7 @@ from torch.optim import Optimizer
 from isles.proto.errors import ScriptError
 from isles.proto.run.manifest import Manifest
 from isles.workers.learner.optimizers.adapter import (
+    Adapter,
     Group,
     Subscriber,
     has_hooks,
@@ -25,7 +29,6 @@ from isles.workers.learner.optimizers.adapter import (
     nested_optimizers,
     parameters_of,
 )
-from isles.workers.learner.optimizers.decay_thinning import DecayThinner
 from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.optimizers.step_scaling import DECLARED_KEYS
 from isles.workers.learner.sync.decay import StepDecay, tensor_slot
@@ -43,6 +46,8 @@ ROUNDED_MARGIN: Final = 1.5
 """Their decay is thinned by this further factor, since a loss suffers more from too much of it: rounding holds large
 weights such as a norm's, which would make up for it. Chosen on one run of a residual MLP in bfloat16.
 """
+NEGLIGIBLE: Final = 1e-6
+"""The share of the decay that stands for none. At exactly 0, some optimizers change their rule, as LAMB does."""
 CHECK_STEPS: Final = 64
 """Steps between two looks for an optimizer whose steps pass the hooks by."""
 HARMFUL_DECAY: Final = 0.1
@@ -74,13 +79,12 @@ def decay_factor(optimizer: Optimizer, group: Group) -> float | None:
 
 
 class _Watched:
-    """One optimizer, and its steps that are not counted yet."""
+    """One optimizer, its steps that are not counted yet, and the thinning of its next ones."""
 
     def __init__(self, optimizer: Optimizer, slots: Mapping[int, Sequence[int]]) -> None:
         self.optimizer = optimizer
-        self.thinner: DecayThinner | None = None
         self.steps: list[Step] = []
-        self.is_reported = False
+        self.is_reported = self.is_thinned = False
         self.has_stepped = False
         """Since the last look for unseen steps."""
         self.is_replayed = self.is_judged = False
@@ -92,7 +96,12 @@ class _Watched:
         self._others = set(map(id, parameters_of(*nested_optimizers([optimizer])[1:])))
         """The tensors of the optimizers that this one wraps."""
         self._is_in_step = False
-        self._hooks = Subscriber(self._before_step, self._after_step, self._after_replay).follow([optimizer])
+        self._owed = 1.0
+        """Steps with a decay that are due."""
+        self._resting: list[int] = []
+        """The groups without a decay in the next step, by index: `load_state_dict` replaces them."""
+        self._only: set[int] | None = None
+        self.hooks = Subscriber(self._before_step, self._after_step, self._after_replay).follow([optimizer])
 
     @property
     def decays(self) -> bool:
@@ -133,10 +142,30 @@ class _Watched:
             default=0.0,
         )
 
-    def close(self) -> None:
-        if self.thinner is not None:
-            self.thinner.close()
-        self._hooks.close()
+    def start_thinning(self, callers: Sequence[Optimizer]) -> None:
+        """Install the hook that leaves the decay out. `callers` are the optimizer and its wrappers, among others."""
+        self.is_thinned = True
+        self.hooks.enter_context(Subscriber(change=self._rest).follow([self.optimizer], callers))
+
+    def plan(self, num_steps: int, lengthening: float, only: set[int] | None) -> None:
+        """Count the steps since the last call, and decide whether those until the next one decay. All ranks agree.
+
+        With `only`, it thins just the tensors with these IDs, and no compiled step: each set would need a graph.
+        """
+        self._only = only
+        self._owed += num_steps / lengthening - (0 if self._owed < 1 else num_steps)
+        if lengthening == 1:
+            self._owed = 1.0
+        groups = enumerate(self.optimizer.param_groups) if self._owed < 1 else ()
+        self._resting = [at for at, group in groups if self.is_lengthened(group)]
+
+    def _rest(self, adapter: Adapter) -> None:
+        if (self._only is not None and torch.compiler.is_compiling()) or not self._resting or is_capturing():
+            return  # a CUDA graph would keep this step's decay for ever
+        for group in [group for at, group in enumerate(self.optimizer.param_groups) if at in self._resting]:
+            if self._only is None or not self._only.isdisjoint(map(id, group["params"])):
+                resting = group if self._only is None else adapter.split(group, self._only)
+                adapter.override(resting, "weight_decay", NEGLIGIBLE * group["weight_decay"])
 
     def _before_step(self, *_: object) -> None:
         self._is_in_step = True
@@ -184,7 +213,6 @@ class DecayWatch:
         self._still_slots: set[int] = set()
         self._still: set[int] = set()
         """The IDs of the parameters that have those slots."""
-        self._thins = False
         self._num_steps = 0
         self._checked_progress: float | None = None
         self._unseen = 0.0
@@ -206,7 +234,7 @@ class DecayWatch:
                 continue
             watched = _Watched(optimizer, self._slots)
             if is_wrapper(optimizer) and not watched.decays:
-                watched.close()
+                watched.hooks.close()
                 continue
             watched.is_reported = is_exact and all(decay_factor(optimizer, group) is not None for group in groups)
             self._watched.append(watched)
@@ -214,11 +242,10 @@ class DecayWatch:
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
         self._late = None  # or the garbage collector might free its events on another thread
-        while self._watched:
-            self._watched.pop().close()
-        if self._thins:
-            self._thins = False
+        if any(one.is_thinned for one in self._watched):
             torch.compiler.config.recompile_limit //= 2
+        while self._watched:
+            self._watched.pop().hooks.close()
 
     def follow(
         self,
@@ -278,14 +305,12 @@ class DecayWatch:
             return steps
         watched.has_stepped = True
         only = self._still if watched.is_reported else None
-        if watched.thinner is None and (only is None or only) and self._lengthening > 1 and watched.decays:
-            if not self._thins:
-                self._thins = True
+        if not watched.is_thinned and (only is None or only) and self._lengthening > 1 and watched.decays:
+            if not any(one.is_thinned for one in self._watched):
                 torch.compiler.config.recompile_limit *= 2  # a compiled update may need a graph for each decay
-            callers = nested_optimizers(self._optimizers)
-            watched.thinner = DecayThinner(watched.optimizer, callers, watched.is_lengthened)
-        if watched.thinner is not None:
-            watched.thinner.plan(len(steps), self._lengthening * self._margin if self._lengthening > 1 else 1, only)
+            watched.start_thinning(nested_optimizers(self._optimizers))
+        if watched.is_thinned:
+            watched.plan(len(steps), self._lengthening * self._margin if self._lengthening > 1 else 1, only)
         return steps
 
     def _count(
