@@ -146,37 +146,33 @@ def describe(
     Hashing the frozen tensors takes about a second per 1 to 4 GB. Raises ManifestError, naming the tensor, if one
     cannot be synchronised or compared.
     """
-    owners: dict[_Place, TensorSpec] = {}
-    aliases: dict[str, str] = {}
     _check_unsharded(model)
     size_observers(model)
     rename = renamer(model, stored)
-    named = {rename(path): one for path, one in model.named_parameters(remove_duplicate=False)}
-    slots = _named_slots(model, rename, stored)
-    for name, parameter in sorted(named.items()):
+    named = dict(sorted({rename(path): one for path, one in model.named_parameters(remove_duplicate=False)}.items()))
+    slots = dict(sorted(_named_slots(model, rename, stored).items()))
+    for name, parameter in named.items():
         if not (allow_meta and parameter.is_meta):
             _check_parameter(name, parameter)
-    for name, slot in sorted(slots.items()):
+    for name, slot in slots.items():
         if isinstance(slot.tensor, UninitializedBuffer) or (slot.tensor.is_meta and not allow_meta):
             raise ManifestError(
                 f"Buffer {name!r} has no values yet. Materialise the model before starting the Learner."
             )
-    parameters = _describe_parameters(model, sorted(named.items()), owners, aliases)
-    buffers = _describe_buffers(slots, roles, owners, aliases)
+    owners, aliases = _assign_roles(model, named, slots, roles)
     _check_overlaps(owners)
     check_ties(aliases, local_tensors)
     kept = {name for name in (*named, *slots) if is_local(name, local_tensors)}
     _freeze_largest(owners, exempt={*kept, *roles})
-    frozen = {spec.name for spec in owners.values() if spec.role == "frozen"} - kept
-    values = {**named, **{name: slot.tensor for name, slot in buffers.items()}}
-    held = {name: one for name, one in values.items() if name in frozen}
+    values = {**named, **{name: slot.tensor for name, slot in slots.items()}}
+    held = {one.name: values[one.name] for one in owners.values() if one.role == "frozen" and one.name not in kept}
     digests = _digests({name: one for name, one in held.items() if not one.is_meta})
     specs = [replace(spec, values_digest=digests.get(spec.name, "")) for spec in owners.values()]
     return ModelTensors(
         specs=tuple(spec for spec in specs if spec.name not in kept),
         aliases={alias: owner for alias, owner in aliases.items() if alias not in kept},
-        parameters={name: parameter for name, parameter in parameters.items() if name not in kept},
-        buffers=buffers,
+        parameters={spec.name: named[spec.name] for spec in specs if spec.is_synchronised and spec.name not in kept},
+        buffers={name: slot for name, slot in slots.items() if name not in aliases},
         model=model,
         read_frozen=held.__getitem__,
         local_specs=tuple(spec for spec in specs if spec.name in kept),
@@ -237,31 +233,28 @@ def _check_unsharded(model: nn.Module) -> None:
         )
 
 
-# ---------------------------------------------------------------------------------------------------------- parameters
-
-
-def _describe_parameters(
-    model: nn.Module, named: list[tuple[str, nn.Parameter]], owners: dict[_Place, TensorSpec], aliases: dict[str, str]
-) -> dict[str, nn.Parameter]:
-    """Fill `owners` and `aliases`, and return the synchronised parameters."""
-    found: dict[str, nn.Parameter] = {}
-    embedded = {
-        _place("", parameter)
-        for module in model.modules()
-        if isinstance(module, nn.Embedding | nn.EmbeddingBag)
-        for parameter in module.parameters()
-    }
-    for name, parameter in named:
-        place = _place(name, parameter)
-        if (owner := owners.get(place)) is not None:
-            _check_tie(name, parameter, owner)
+def _assign_roles(
+    model: nn.Module, parameters: Mapping[str, nn.Parameter], slots: Mapping[str, BufferSlot], roles: Mapping[str, Role]
+) -> tuple[dict[_Place, TensorSpec], dict[str, str]]:
+    """Return the spec of each distinct tensor under its first name, and each further name -> that one."""
+    owners: dict[_Place, TensorSpec] = {}
+    aliases: dict[str, str] = {}
+    embeddings = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
+    embedded = {_place("", parameter) for module in embeddings for parameter in module.parameters()}
+    for name, tensor in (*parameters.items(), *((name, slot.tensor) for name, slot in slots.items())):
+        if (owner := owners.get(place := _place(name, tensor))) is not None:
+            if name in parameters:
+                _check_tie(name, parameters[name], owner)
             aliases[name] = owner.name
-            continue
-        trained: Role = "embedding" if place in embedded else "parameter"
-        owners[place] = spec = _spec(name, parameter, trained if parameter.requires_grad else "frozen")
-        if spec.is_synchronised:
-            found[name] = parameter
-    return found
+        elif name in slots:
+            owners[place] = _spec(name, tensor, _buffer_role(slots[name], roles.get(name)))
+        else:
+            trained: Role = "embedding" if place in embedded else "parameter"
+            owners[place] = _spec(name, tensor, trained if tensor.requires_grad else "frozen")
+    return owners, aliases
+
+
+# ---------------------------------------------------------------------------------------------------------- parameters
 
 
 def _check_parameter(name: str, parameter: nn.Parameter) -> None:
@@ -305,25 +298,6 @@ def _check_tie(name: str, parameter: nn.Parameter, owner: TensorSpec) -> None:
 
 
 # ------------------------------------------------------------------------------------------------------------- buffers
-
-
-def _describe_buffers(
-    slots: Mapping[str, BufferSlot],
-    roles: Mapping[str, Role],
-    owners: dict[_Place, TensorSpec],
-    aliases: dict[str, str],
-) -> dict[str, BufferSlot]:
-    """Fill `owners` and `aliases`, and return the buffers that are not aliases."""
-    found: dict[str, BufferSlot] = {}
-    for name, slot in sorted(slots.items()):
-        tensor = slot.tensor
-        place = _place(name, tensor)
-        if place in owners:
-            aliases[name] = owners[place].name
-            continue
-        owners[place] = _spec(name, tensor, _buffer_role(slot, roles.get(name)))
-        found[name] = slot
-    return found
 
 
 def _named_slots(model: nn.Module, rename: Callable[[str], str], stored: Collection[str]) -> dict[str, BufferSlot]:

@@ -40,10 +40,9 @@ class Piece(NamedTuple):
     @property
     def span(self) -> Span:
         """The shortest range of the fragment that contains it."""
-        first, last = (
-            _index(self.place, corner) for corner in ([a for a, _ in self.box], [b - 1 for _, b in self.box])
-        )
-        return first, last + 1
+        axes = list(zip(self.box, _strides(self.place.shape), strict=True))
+        first = self.place.start + sum(start * stride for (start, _), stride in axes)
+        return first, first + sum((stop - 1 - start) * stride for (start, stop), stride in axes) + 1
 
     def in_fragment(self, vector: Tensor, start: int = 0) -> Tensor:
         """Return its view in `vector`, which holds the fragment from index `start` on."""
@@ -154,18 +153,16 @@ def _grouped(whole: Iterable[Span]) -> Iterator[tuple[Span, ...]]:
     group: list[Span] = []
     room = WINDOW_BLOCKS * BLOCK
     for start, stop in whole:
-        for first, last in ((start + a, start + b) for a, b in _cuts(stop - start, room)):
+        first = start
+        while first < stop:
+            last = min(stop, first + room)
             group.append((first, last))
-            if not (room := room - (last - first)):
+            first, room = last, room - (last - first)
+            if not room:
                 yield tuple(group)
                 group, room = [], WINDOW_BLOCKS * BLOCK
     if group:
         yield tuple(group)
-
-
-def _cuts(size: int, first_size: int) -> Iterator[Span]:
-    yield 0, min(size, first_size)
-    yield from ((first_size + a, first_size + b) for a, b in spans(size - first_size, WINDOW_BLOCKS * BLOCK))
 
 
 def _batched(pieces: Iterable[Piece]) -> Iterator[tuple[Piece, ...]]:
@@ -224,7 +221,3 @@ def _boxes(shape: Sequence[int], start: int, stop: int) -> Iterator[Box]:
 
 def _strides(shape: Sequence[int]) -> list[int]:
     return [math.prod(shape[axis + 1 :]) for axis in range(len(shape))]
-
-
-def _index(place: TensorSlice, corner: Sequence[int]) -> int:
-    return place.start + sum(at * stride for at, stride in zip(corner, _strides(place.shape), strict=True))
