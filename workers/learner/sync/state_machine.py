@@ -23,7 +23,6 @@ from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.due import due_fragments, room_for_rounds, steps_until_turn
 from isles.workers.learner.sync.dynamic_interval import SyncInterval
 from isles.workers.learner.sync.events import (
-    Answer,
     ApplyVersion,
     AskVersion,
     Await,
@@ -278,26 +277,27 @@ class SyncStateMachine:
                 return self._handle_welcome(event)
             case RolledBack():
                 return self._handle_rollback(event.versions)
+            case PayloadEncoded():
+                return self._handle_encoded(event)
+            case Expired() if state := self._opened(event.id):
+                return self._handle_expired(state, event.head)
+            case Merged() if state := self._opened(event.id):  # it stays open until its version is applied
+                return [AskVersion(state.fragment, state.base)]
+            case Fenced():
+                self._is_stopped = True
+                return [stop_before_newer_incarnation(self.learner)]
+        self._note(event)
+        return []
+
+    def _note(self, event: Event) -> None:
+        """Store an event for the next boundary. A newer version replaces an older one, along with its status."""
+        match event:
             case LeadLimited(steps=steps):
                 self.rounds.limit(steps, waits_first=event.waits_first)
                 self._outage.limit(event.outage_steps, event.outage)
                 self._interval.limit(0 if event.is_first else steps)
-                return []
             case DrainRequested():
                 self._is_draining, self._is_exact_drain = True, event.is_exact
-                return []
-            case PayloadEncoded():
-                return self._handle_encoded(event)
-            case SyncRequested() | StepTimesReported() | VersionArrived() | PayloadFailed() | FragmentNonFinite():
-                self._note(event)
-                return []
-        return self._handle_answer(event)
-
-    def _note(
-        self, event: SyncRequested | StepTimesReported | VersionArrived | PayloadFailed | FragmentNonFinite
-    ) -> None:
-        """Store an event for the next boundary. A newer version replaces an older one, along with its status."""
-        match event:
             case SyncRequested():
                 base = self.fragments[event.fragment].base
                 if base is None or event.version >= base:
@@ -308,27 +308,12 @@ class SyncStateMachine:
                 pending = self._pending[event.fragment]
                 if pending.arrived is None or event.version >= pending.arrived.version:
                     pending.arrived = event
+            case Rejected() if self._opened(event.id):
+                self._pending[event.id.fragment].rejection = event.reason
             case PayloadFailed() if self._opened(event.id):
                 self._pending[event.id.fragment].failure = event
             case FragmentNonFinite():
                 self._pending[event.fragment].non_finite = event.reason
-
-    def _handle_answer(self, answer: Answer) -> list[Instruction]:
-        """Handle the reply to an offer. After MERGED, the contribution stays open until its version is applied."""
-        if isinstance(answer, Fenced):
-            self._is_stopped = True
-            return [stop_before_newer_incarnation(self.learner)]
-        state = self._opened(answer.id)
-        if state is None:
-            return []
-        match answer:
-            case Expired():
-                return self._handle_expired(state, answer.head)
-            case Rejected():
-                self._pending[state.fragment].rejection = answer.reason
-            case Merged():
-                return [AskVersion(state.fragment, state.base)]
-        return []
 
     def _handle_encoded(self, event: PayloadEncoded) -> list[Instruction]:
         if event.id == self.encoding:
