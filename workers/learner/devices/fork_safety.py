@@ -19,7 +19,7 @@ class ForkAware(Protocol):
     """An object that waits for a thread."""
 
     def abandon(self) -> None:
-        """Stop waiting for threads. Runs first in the forked child, and passes whatever it drops to `never_free`."""
+        """Stop waiting for threads. Runs first in the forked child."""
 
 
 _REGISTERED: Final = WeakSet[ForkAware]()
@@ -39,12 +39,6 @@ def keep_after_fork(owner: object) -> None:
     _KEPT.add(owner)
 
 
-def never_free(*objects: object) -> None:
-    """Keep objects beyond the interpreter's exit. Call it only from `abandon`."""
-    cycle = [*objects]
-    cycle.append(cycle)  # only the garbage collector could free it, and `_enter_child` freezes it
-
-
 def _pause_collector() -> None:
     """Prevent a collection in the fork hooks that run before `_enter_child`."""
     if gc.isenabled():
@@ -60,7 +54,8 @@ def _resume_collector() -> None:
 
 def _enter_child() -> None:
     try:
-        never_free(*_KEPT, *_REGISTERED)
+        kept: list[object] = [*_KEPT, *_REGISTERED]
+        kept.append(kept)  # only the garbage collector could free this cycle, and it is frozen below
         for one in _REGISTERED:
             one.abandon()
     finally:

@@ -2,8 +2,9 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, cast
 
 import torch
@@ -46,10 +47,8 @@ class PrivacyGuard:
         self.batch_size: int = max(1, round(self.num_examples * self._sampler.sample_rate))
         self._account: Account
         self._is_open = self._is_spent = False
-        self._permit: StepPermit | None = None
-        self._opacus_hook: Any = None
+        self._hooks = ExitStack()
         self._generators: list[torch.Generator] = []
-        self._checks: StepChecks | None = None
         self._num_draws = 1
         """Poisson draws in the latest step. The next step is expected to have as many."""
         self._num_uncounted = self._num_timed = 0
@@ -92,11 +91,13 @@ class PrivacyGuard:
             self._generators = [optimizer.generator, self._sampler.generator]
             self._refresh()
         refresh_defaults()
-        self._permit = StepPermit(optimizer.params)
-        self._checks = StepChecks(optimizer, self._budget.loader)
-        self._budget.stream = BatchStream(self._budget.loader, optimizer, self._checks, is_budget_reached)
-        self._opacus_hook = optimizer.step_hook
-        optimizer.attach_step_hook(self._on_noisy_gradient)
+        permit = self._hooks.enter_context(closing(StepPermit(optimizer.params)))
+        checks = self._hooks.enter_context(closing(StepChecks(optimizer, self._budget.loader)))
+        stream = BatchStream(self._budget.loader, optimizer, checks, is_budget_reached)
+        self._budget.stream = self._hooks.enter_context(closing(stream))
+        self._hooks.callback(setattr, self._budget, "stream", None)
+        self._hooks.callback(optimizer.attach_step_hook, optimizer.step_hook)
+        optimizer.attach_step_hook(partial(self._on_noisy_gradient, checks, permit, optimizer.step_hook))
 
     def stop(self) -> None:
         """Record that the learner takes no more steps. Call it before the drain."""
@@ -107,16 +108,7 @@ class PrivacyGuard:
 
     def close(self) -> None:
         """Remove the hooks and release the ledger. Idempotent."""
-        if self._checks is not None:
-            self._checks.close()
-            self._checks = None
-            if self._budget.stream is not None:
-                self._budget.stream.close()
-                self._budget.stream = None
-        if self._permit is not None:
-            self._permit.close()
-            self._permit = None
-            self._optimizer.attach_step_hook(self._opacus_hook)
+        self._hooks.close()
         if self._is_open:
             self._is_open = False
             with suppress(UsageError):  # the reserved steps then stay spent
@@ -151,12 +143,10 @@ class PrivacyGuard:
             raise ConfigError(f"noise_multiplier = {noise:g} gives no privacy. Use a positive number.")
         return noise / math.sqrt(self._num_draws), min(1.0, max(sample_rate, 1 / len(self._sampler)))
 
-    def _on_noisy_gradient(self, optimizer: Any) -> None:
+    def _on_noisy_gradient(self, checks: StepChecks, permit: StepPermit, opacus_hook: Any, optimizer: Any) -> None:
         """Admit and record a step. Opacus calls this after adding the noise, and before the parameters change."""
-        assert self._permit is not None
-        assert self._checks is not None
         self._check_generators()
-        self._num_draws, sample_rate = self._checks.finish_step()
+        self._num_draws, sample_rate = checks.finish_step()
         mechanism = self._mechanism(sample_rate)
         if not self._account.allows(mechanism, self._num_draws):
             raise UsageError(
@@ -165,11 +155,11 @@ class PrivacyGuard:
             )
         for _ in range(self._num_draws):
             self._account.spend(mechanism)
-        self._opacus_hook(optimizer)
+        opacus_hook(optimizer)
         self._budget.engine.accountant.history = list(self._account.history)
         self._num_uncounted += 1
         self._refresh()
-        self._permit.is_granted = True
+        permit.is_granted = True
 
     def _check_generators(self) -> None:
         if self._generators and self._generators != [self._optimizer.generator, self._sampler.generator]:
