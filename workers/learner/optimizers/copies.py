@@ -120,7 +120,7 @@ class OptimizerParamCopies:
                 value.zero_()
 
     def _after_step(self, prefix: str, _: Optimizer) -> None:
-        if not (prefix in self._stepped or torch.compiler.is_compiling() or is_capturing()):
+        if not (torch.compiler.is_compiling() or prefix in self._stepped or is_capturing()):
             self._stepped.add(prefix)
             self.inspect([prefix])
 

@@ -36,10 +36,13 @@ class _Arrival:
 
     version: int
     values: Tensor
+    received: list[int] = field(default_factory=list)
+    """The numbers of all payloads that the parts have received for it."""
     updates: list[int] = field(default_factory=list)
-    """The numbers under which the parts have received the updates."""
-    own: tuple[int, Buffer] | None = None
-    """The own payload, with its number, if one of these versions contains it."""
+    """Those of the updates."""
+    own: Buffer | None = None
+    own_number: int | None = None
+    """The own payload, if one of these versions contains it, and its number, if the parts have it."""
     is_chained: bool = True
     """Whether `updates` lead all the way. Otherwise the host computes the correction."""
 
@@ -53,8 +56,6 @@ class DeviceDeltas(DeltaBuffers):
         self._num_fragments = flat.manifest.num_parameter_fragments
         self._numbers = itertools.count()
         self._arrivals: dict[int, _Arrival] = {}
-        self._unused: dict[int, list[int]] = {}
-        """Fragment -> the numbers of received payloads that will not be followed."""
         self._with_residual: set[int] = set()
         self._num_steps = self._num_submitted = 0
         self._is_closed = False
@@ -89,7 +90,7 @@ class DeviceDeltas(DeltaBuffers):
         with self._locks[fragment]:
             delta, waiting = self._deltas[fragment], self._arrivals.get(fragment)
             newest = (waiting or delta).version
-            own = payload if merged == delta.open and not (waiting and waiting.own) else None
+            own = payload if merged == delta.open and not (waiting and waiting.own is not None) else None
             fits = not waiting or (waiting.is_chained and len(waiting.updates) + len(updates) <= UPDATES_MAX)
         if version <= newest:
             return
@@ -100,11 +101,10 @@ class DeviceDeltas(DeltaBuffers):
             arrival = self._arrivals.setdefault(fragment, _Arrival(version, values))
             arrival.version, arrival.values = version, values
             arrival.is_chained &= bool(numbers)
+            arrival.received += numbers
             arrival.updates += numbers[: len(updates)]
             if own is not None and merged == delta.open:  # unless a reset has come between
-                arrival.own = numbers[-1] if numbers else -1, own
-            else:
-                self._unused.setdefault(fragment, []).extend(numbers[len(updates) :])
+                arrival.own, arrival.own_number = own, numbers[-1] if numbers else None
 
     def _pass_on(self, fragment: int, payloads: Sequence[Buffer]) -> list[int]:
         numbers = [next(self._numbers) for _ in payloads]
@@ -139,14 +139,11 @@ class DeviceDeltas(DeltaBuffers):
             return super().follow(fragment, is_own=is_own)
         delta = self._deltas[fragment]
         before, arrival = delta.anchor, self._take_arrival(fragment)
-        if arrival is None or arrival.is_chained:
-            updates, own = (arrival.updates, arrival.own) if arrival else ([], None)
-            self.parts.follow(fragment, updates, own and own[0], is_own=is_own)
-        else:
+        if arrival is not None and not arrival.is_chained:
             old = PendingDelta(before, self._residual(fragment))
-            payload = None if arrival.own is None else arrival.own[1]
-            self._load(fragment, arrival.values, self._residual_on(old, arrival.values, payload, is_read=True))
-            self.parts.follow(fragment, [], None, is_own=is_own)
+            self._load(fragment, arrival.values, self._residual_on(old, arrival.values, arrival.own, is_read=True))
+        updates, own = (arrival.updates, arrival.own_number) if arrival and arrival.is_chained else ([], None)
+        self.parts.follow(fragment, updates, own, is_own=is_own)
         has_residual = not delta.is_rebased(is_own=is_own) and delta.accounting != "published"
         (self._with_residual.add if has_residual else self._with_residual.discard)(fragment)
         return None if arrival is None else before
@@ -172,14 +169,13 @@ class DeviceDeltas(DeltaBuffers):
         """Make the newest version the anchor in the books, and free the payloads that the parts will not follow."""
         with self._locks[fragment]:
             delta, arrival = self._deltas[fragment], self._arrivals.pop(fragment, None)
-            unused = self._unused.pop(fragment, [])
-            if arrival is not None:
-                delta.version, delta.anchor = arrival.version, arrival.values
-            if is_reset or (arrival and arrival.own):
+            if is_reset or (arrival and arrival.own is not None):
                 delta.open = None
-        if arrival is not None and (is_reset or not arrival.is_chained):
-            unused += [*arrival.updates, *([arrival.own[0]] if arrival.own and arrival.own[0] >= 0 else [])]
-        if unused:
+            if arrival is None:
+                return None
+            delta.version, delta.anchor = arrival.version, arrival.values
+        followed = [*arrival.updates, arrival.own_number] if arrival.is_chained and not is_reset else []
+        if unused := [number for number in arrival.received if number not in followed]:
             self.parts.drop(fragment, unused)
         return arrival
 
