@@ -50,9 +50,9 @@ class PendingDelta[V: Vector]:
     open: ContributionId | None = None
     """The contribution to subtract once a version contains it."""
     absolute: V | None = None
-    """Mask of the values whose payload is theta instead of U (see `averaged_buffers`)."""
+    """Mask of the values whose payload is theta instead of U (see `changing_buffers`)."""
     marks: V | None = None
-    """What the next payload says about each marked buffer (see `changing_buffers`)."""
+    """What the next payload says about each marked buffer."""
 
     @classmethod
     def under(cls, sync: SyncSettings, anchor: V, residual: V | None = None, version: int = 0) -> PendingDelta[V]:

@@ -29,7 +29,6 @@ from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.devices.pinned import allocate_plain
-from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
 from isles.workers.learner.sync.changing_buffers import ChangingBuffers
 from isles.workers.learner.sync.decay import shares_of
 from isles.workers.learner.sync.delta import PendingDelta
@@ -109,8 +108,7 @@ class DeltaBuffers:
         """Fragment -> its residual, ready to be subtracted from the live parameters."""
         self._absolute: list[TensorSlice] = []
         """The buffers that are sent as values."""
-        self._averaged: dict[int, AveragedBuffers] = {}
-        self._changing: ChangingBuffers | None = None
+        self._changing: dict[int, ChangingBuffers] = {}
         self._directions: dict[int, Directions] = {}
 
     def use_features(self, features: Sequence[str], manifest: Manifest) -> None:
@@ -142,13 +140,9 @@ class DeltaBuffers:
         delta = PendingDelta.under(self._sync, anchor, residual, version)
         if self._flat.fragments[fragment].is_buffers:  # buffer changes that other rules defer would go stale
             delta.rule = "rebase"
-            if marked(self._flat.places(fragment)):
-                self._changing = ChangingBuffers(self._flat, fragment, self._absolute, version)
-                self._averaged[fragment] = self._changing
-            elif self._absolute:
-                self._averaged[fragment] = AveragedBuffers(self._flat, fragment, self._absolute, version)
-            if fragment in self._averaged:
-                delta.absolute = self._averaged[fragment].mask
+            if self._absolute or marked(self._flat.places(fragment)):
+                self._changing[fragment] = ChangingBuffers(self._flat, fragment, self._absolute, version)
+                delta.absolute = self._changing[fragment].mask
         delta.open = own
         self._deltas[fragment] = delta
 
@@ -189,8 +183,8 @@ class DeltaBuffers:
                 self.open(fragment, values, version=version)
             elif version > delta.version:
                 own = payload if merged == delta.open else None
-                if own is not None and fragment in self._averaged:
-                    residual = self._averaged[fragment].residual_on(delta, values, own)
+                if own is not None and fragment in self._changing:
+                    residual = self._changing[fragment].residual_on(delta, values, own)
                 else:
                     residual = self._residual_on(delta, values, own, is_read=fragment in self._readers)
                 delta.set_anchor(version, values, residual, is_own=own is not None)
@@ -224,8 +218,8 @@ class DeltaBuffers:
 
     def observe_step(self) -> None:
         """Note what an inner step has done to the buffers, if that is wanted."""
-        if self._changing is not None and self._changing.is_comparing:
-            self._changing.observe_step()
+        for buffers in list(self._changing.values()):
+            buffers.observe_step()
 
     def take(self, instruction: SubmitDelta, codec: str) -> Taken | Quantised:
         """Take what another thread needs to encode a contribution. The parameters may change once this returns."""
@@ -243,8 +237,8 @@ class DeltaBuffers:
         with self._locks[named.fragment]:
             delta = self._deltas[named.fragment]
             delta.open = named
-            if named.fragment in self._averaged:
-                self._averaged[named.fragment].begin_contribution(delta)
+            if named.fragment in self._changing:
+                self._changing[named.fragment].begin_contribution(delta)
             self._readers.setdefault(named.fragment, named)
             return delta.snapshot()
 
@@ -256,8 +250,8 @@ class DeltaBuffers:
         directions = self._directions.get(fragment)
         with self._locks[fragment], directions.following() if directions else nullcontext():
             delta, correction = self._deltas[fragment], self._corrections.pop(fragment, None)
-            if fragment in self._averaged:
-                self._averaged[fragment].follow(delta)
+            if fragment in self._changing:
+                self._changing[fragment].follow(delta)
             elif not delta.is_rebased(is_own=is_own):
                 self._follow_in_buckets(fragment, delta)
             elif delta.residual is not None:
@@ -273,8 +267,8 @@ class DeltaBuffers:
             if directions := self._directions.get(fragment):
                 directions.forget()
             self._flat.scatter(fragment, self._deltas[fragment].reset())
-            if fragment in self._averaged:
-                self._averaged[fragment].reset(self._deltas[fragment].version)
+            if fragment in self._changing:
+                self._changing[fragment].reset(self._deltas[fragment].version)
 
     def swap_in(self) -> dict[int, int]:
         """Swap the anchors into the model (see `FlatModel.swap_in`). Return fragment -> the version that it holds."""
