@@ -212,6 +212,19 @@ def test_copies_that_no_checkpoint_holds_begin_at_the_restored_parameters() -> N
     assert copies.is_copy_by_key == {"@slow": True}
 
 
+def test_the_keys_of_several_optimizers_begin_with_their_numbers() -> None:
+    first, second = ScheduleFree(make_model()), ListedLookahead(parameters := make_model(), "list")
+    copies = OptimizerParamCopies(AdamW(make_model()), first, second)
+    step(first)
+    with copies.restoring(), torch.no_grad():
+        copies.is_copy_by_key = {"1.z": True}
+        for one in parameters:
+            one.normal_()
+    assert copies.is_copy_by_key == {"1.z": True, "2.@slow": True}
+    add(copies, parameters)
+    torch.testing.assert_close(list(second.slow), [one.detach() for one in parameters])
+
+
 def test_a_drifted_copy_is_still_known_after_a_restart() -> None:
     parameters = make_model()
     optimizer = ScheduleFree(parameters)
