@@ -224,8 +224,7 @@ class SyncExecutor:
         for instruction in instructions:
             match instruction:
                 case SubmitDelta():
-                    self._submit_delta(instruction)
-                    since = self._charge("submit", instruction.fragment, since)
+                    since = self._submit_delta(instruction, since)
                 case ApplyVersion():
                     self._apply(instruction)
                     since = self._charge("apply", instruction.fragment, since)
@@ -260,11 +259,17 @@ class SyncExecutor:
             self.comm_thread.mailbox.fail(error)
             raise
 
-    def _submit_delta(self, instruction: SubmitDelta) -> None:
+    def _submit_delta(self, instruction: SubmitDelta, since: object) -> object:
+        """Take a delta, hand it over, and return the moment now.
+
+        The handover is not charged here. The woken thread may take this core, and measures that work itself.
+        """
         taken = self.deltas.take(instruction, self.comm_thread.codec_of(instruction.fragment))
+        self._charge("submit", instruction.fragment, since)
         self._encoding.add(instruction.id)
         self.comm_thread.mailbox.open_fragments.add(instruction.fragment)
         self.comm_thread.contribute(taken)
+        return self.timeline.now()
 
     def _apply(self, instruction: ApplyVersion) -> None:
         """Move the live parameters toward the newest version that the communication thread has built."""

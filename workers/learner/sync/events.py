@@ -21,8 +21,8 @@ Reading = tuple[dict[str, float], list[str]]
 class StepReport:
     """One inner step is done; the live parameters contain its work.
 
-    `LocalSession.report_step` creates it, and the session and the executor amend it on its way to the state machine.
-    Ranks exchange its fields as msgpack. The leader's value of a field counts, unless `RankSession.step` combines them.
+    `Engine._describe` creates it, and the session and the executor amend it on its way to the state machine.
+    Ranks exchange its fields as msgpack. The leader's value of a field counts, unless `RunSession` combines them.
     """
 
     tokens: int

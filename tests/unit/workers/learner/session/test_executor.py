@@ -132,3 +132,17 @@ def test_a_restarted_learner_matches_an_uninterrupted_one(rule: ApplyRule, tmp_p
     owed = [one.executor.deltas.snapshots()[0].contribution(one.flat.gather(0)) for one in (original, again)]
     assert torch.equal(*owed)
     assert 0 < float(owed[0].abs().max()) < 0.1, "the work since the contribution, and its quantisation error"
+
+
+def test_the_time_that_the_woken_thread_takes_is_not_counted_twice(monkeypatch) -> None:
+    learner = Incarnation("rebase", "aaaaaaaa")
+    executor, clock = learner.executor, learner.executor.timeline._clock
+    executor.deltas.advance(0, 0, learner.flat.gather(0), None, None)
+    learner.welcome(0)
+    learner.receive_version(0)
+    monkeypatch.setattr(executor, "check_model", lambda: clock.advance(1.0))
+    monkeypatch.setattr(executor.comm_thread, "contribute", lambda _: clock.advance(10.0))
+    executor.comm_thread.costs = CostMeter([1], shares_cpu=True)
+    for _ in range(INTERVAL_STEPS):
+        learner.step()
+    assert executor.comm_thread.costs.report().cycle_seconds == 1.0
