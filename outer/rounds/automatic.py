@@ -33,6 +33,9 @@ FREE_INTERVAL_MAX: Final = 48
 """H late in a long run, even if synchronising costs nothing."""
 OVERHEAD_MAX: Final = 0.03
 """Fraction of a learner's time that synchronisation may take, on average over the run."""
+AMPLE_ROUNDS: Final = 40
+SHORT_RUN_OVERHEAD_MAX: Final = 0.1
+"""A run may spend this fraction on its first AMPLE_ROUNDS. They lower the loss more than steps in that time would."""
 WIDE_HEADROOM: Final = 2.0
 """Allowed time over measured time, for round trips, a single upload, a finer codec and a learner that catches up."""
 CAP_HEADROOM: Final = 1.1
@@ -214,9 +217,14 @@ class IntervalRule:
         return min(FREE_INTERVAL_MAX, max(INTERVAL_MIN, math.sqrt(steps_so_far) / 2))
 
     def _overhead_limit(self) -> float:
-        """Synchronising takes at most 6 % of the median learner's time at the start, and 2 % at the end."""
+        """Synchronising takes at most 6 % of the median learner's time at the start, and 2 % at the end.
+
+        It may take up to 10 % if the run would otherwise have few rounds.
+        """
         seconds = median_of_known(one.costs.cycle_seconds for one in self.run.learners if one.is_live and one.costs)
-        return (0.5 + self.run.progress) * seconds / OVERHEAD_MAX / self.run.step_seconds
+        steps = seconds / self.run.step_seconds
+        usual = (0.5 + self.run.progress) * steps / OVERHEAD_MAX
+        return min(usual, max(self.run.run_steps / AMPLE_ROUNDS, steps / SHORT_RUN_OVERHEAD_MAX))
 
     def _link_limit(self) -> float:
         """An interval outlasts the payloads of all fragments, and the transfers of an average fragment's round.

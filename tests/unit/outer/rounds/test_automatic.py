@@ -79,6 +79,8 @@ def commit(harness, rows, learners, seconds=0.0):
         ({"steps": 3}, (1, "budget")),
         ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}}, (67, "overhead")),
         ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}, "progress": 0}, (34, "overhead")),
+        ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}, "steps": 1200}, (30, "overhead")),
+        ({"every": {"costs": SyncCosts(cycle_seconds=0.45)}, "steps": 1200}, (45, "overhead")),
         ({"last": {"costs": FAR}, "progress": 0}, (30, "link")),
         ({"last": {"costs": measured(0.75, 2, round_trip=0.75)}}, (100, "link")),
         ({"last": {"costs": measured(1.5, 0.75).changed(**LARGE)}, "progress": 0}, (60, "link")),
