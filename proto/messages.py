@@ -379,6 +379,8 @@ class MergeRecord(Part):
     """The gain from which the next round continues, although this one may apply less. 0 until one is measured."""
     alignment_min: Share = 0.0
     """Above this alignment, a whitened tile also gets part of the plain mean. 0 means never."""
+    cosine_min: Share = 0.0
+    """Below this cosine to the plain mean, a tile is only partly whitened. 0 means never."""
 
     def digest(self) -> str:
         """Hash the packed fields. Defaults are omitted, so adding a field leaves existing digests unchanged."""

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.decay import NO_DECAY, Shares, find_decay, remove_decay, subtract_shares
 from isles.outer.merge.rules import CHUNK_VALUES, Accumulator, spans, start_merge
-from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
+from isles.outer.merge.whitening.adaptive import AdaptBands, Thresholds, limit_lengthening, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
 from isles.outer.screening.sketch import momentum_sketch
 from isles.proto.codec import decode, encode
@@ -109,7 +109,7 @@ def outer_gradient(
             state.momentum,
             agreements,
             has_wide_rule=WIDE_WHITENING in recipe.features,
-            alignment_min=recipe.alignment_min,
+            thresholds=Thresholds(recipe.alignment_min, recipe.cosine_min),
             adapt_bands=adapt_bands,
         )
     elif recipe.merge_rule == "rda" and recipe.learning_rate and recipe.momentum:  # buffers have no momentum

@@ -8,7 +8,7 @@ from typing import Final
 
 from isles.outer.rounds.automatic import IntervalRule, RunMeasurements
 from isles.outer.rounds.fleet import Fleet
-from isles.outer.rounds.gain import GAIN_USUAL, RISE_FROM, SHORT_ROUND_STEPS, Evidence, next_gain
+from isles.outer.rounds.gain import GAIN_USUAL, LONG_ROUND_STEPS, RISE_FROM, SHORT_ROUND_STEPS, Evidence, next_gain
 from isles.outer.rounds.momentum_history import Cosines
 from isles.outer.rounds.outer_step import RunFacts, outer_step
 from isles.outer.weights import median_of_known
@@ -30,6 +30,8 @@ WHITENING_ROUNDS_MIN: Final = 8
 ALIGNMENT_LONG: Final = 0.35
 ALIGNMENT_SHORT: Final = 0.7
 """The alignment that a tuned run stays below. In short rounds, the inner optimizers' momentum raises it."""
+COSINE_LONG: Final = 0.8
+"""In long rounds, whitening that turns a tile further is weakened. Rounds of half that length are better without."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +71,7 @@ class OuterStepRule:
             boost=max(1.0, factor),
             features=tuple(one for one in recipe.features if one != HALF_RESIDUAL or not is_short),
         )
-        return recipe.changed(alignment_min=self._alignment_min(recipe, last, progress))
+        return recipe.changed(alignment_min=self._alignment_min(recipe, last, progress), cosine_min=_cosine_min(recipe))
 
     def _alignment_min(self, recipe: MergeRecord, last: MergeRecord | None, progress: float) -> float:
         """Return the alignment above which a whitened tile also gets the mean, or 0 if none may."""
@@ -140,6 +142,12 @@ class OuterStepRule:
     @property
     def _was_whitened(self) -> bool:
         return self.run.head.recipe is not None and self.run.head.recipe.merge_rule == WHITENED
+
+
+def _cosine_min(recipe: MergeRecord) -> float:
+    """Return the cosine to the mean below which a tile is only partly whitened, or 0 if none is."""
+    length = statistics.median_low(one.steps for one in recipe.ingredients) / LONG_ROUND_STEPS
+    return round(COSINE_LONG * min(1.0, max(0.0, 2 * length - 1)), 3) if recipe.merge_rule == WHITENED else 0.0
 
 
 def _is_dominated(recipe: MergeRecord, norms: Mapping[ContributionId, float | None]) -> bool:

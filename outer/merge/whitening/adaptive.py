@@ -14,6 +14,9 @@ Whitening also shrinks the dominant directions. That slows a run which still has
 G then points along the momentum, round after round. The persistence rises with that cosine, and brings part of the mean
 back. It is 0 unless the merge record has an `alignment_min`.
 
+If one direction holds nearly all of G, whitening would all but stop it, and multiply the others. The strength is
+therefore at most cos(whitened(G), G) over the merge record's `cosine_min`.
+
 Vectors always get the mean, for which every automatic outer step is stable. With the feature `wide-whitening`, that
 module supplies the tiles and whitened(G) of a wide matrix.
 
@@ -48,13 +51,23 @@ SINE_SQUARED_MIN: Final = 1e-6
 """Two tiles at a smaller angle count as parallel."""
 
 
+class Thresholds(NamedTuple):
+    """The merge record's fields of these names. Each is off at 0."""
+
+    alignment_min: float = 0.0
+    cosine_min: float = 0.0
+
+
+NO_THRESHOLDS: Final = Thresholds()
+
+
 class GradientView(NamedTuple):
     """A view of the gradient, the same view of the momentum, and the agreement of their tensor."""
 
     values: Vector
     momentum: Vector | None
     agreement: float
-    alignment_min: float = 0.0
+    thresholds: Thresholds = NO_THRESHOLDS
 
     def split(self, views_of: Callable[[Vector], Iterable[Vector]]) -> list[GradientView]:
         views = list(views_of(self.values))
@@ -73,7 +86,7 @@ def whiten_adaptively(
     agreements: Mapping[int, float],
     *,
     has_wide_rule: bool = False,
-    alignment_min: float = 0.0,
+    thresholds: Thresholds = NO_THRESHOLDS,
     adapt_bands: AdaptBands | None = None,
 ) -> None:
     """Apply the rule `whitened` in place to the [n] float32 result of `rda`. `agreements` are by tensor offset.
@@ -86,7 +99,7 @@ def whiten_adaptively(
         matrices, agreement = list(tall_matrices(gradient, tensor)), agreements[tensor.start]
         pasts = [None] * len(matrices) if momentum is None else list(tall_matrices(momentum, tensor))
         for matrix, past in zip(matrices, pasts, strict=True):
-            view = GradientView(matrix, past, agreement, alignment_min)
+            view = GradientView(matrix, past, agreement, thresholds)
             if has_wide_rule and is_wide(matrix):
                 bands += view.split(bands_of)
             else:
@@ -149,23 +162,31 @@ def _blend(white: Vector, plain: GradientView, stride: int) -> None:
     with np.errstate(over="ignore", invalid="ignore"):  # the outer step reports non-finite values
         x, y, z = (np.array(one[::stride], np.float64, order="C") for one in (white, plain.momentum, plain.values))
         products = _dot(x, x), _dot(y, y), _dot(z, z), _dot(x, y), _dot(x, z), _dot(y, z)
-        strength, share = shares_of(products, plain.alignment_min)
+        strength, share = shares_of(products, plain.thresholds)
         if share:
             white[:] = white * np.float32(strength) + plain.values * np.float32(share * plain.agreement)
 
 
-def shares_of(products: Sequence[float], alignment_min: float) -> tuple[float, float]:
+def shares_of(products: Sequence[float], thresholds: Thresholds) -> tuple[float, float]:
     """Return the strength and the plain mean's share.
 
     `products` are xx, yy, zz, xy, xz and yz for x, the whitened tile, y, the momentum, and z, the plain tile.
     """
+    alignment_min, cosine_min = thresholds
     strength = _ramp(_partial_correlation(*products), CORRELATION_OFF, CORRELATION_FULL)
+    if cosine_min:
+        strength = min(strength, _ramp(_cosine(*products), 0.0, cosine_min))
     persistence = _ramp(_alignment(*products), alignment_min, alignment_min + ALIGNMENT_RANGE) if alignment_min else 0.0
     return strength, max(1 - strength, PERSISTENCE_MAX * persistence)
 
 
 def _ramp(value: float, off: float, full: float) -> float:
     return min(1.0, max(0.0, (value - off) / (full - off)))
+
+
+def _cosine(xx: float, _yy: float, zz: float, _xy: float, xz: float, _yz: float) -> float:
+    """Return cos(x, z), or 1 if there is none."""
+    return xz / math.sqrt(xx * zz) if 0 < xx * zz < math.inf else 1.0
 
 
 def _alignment(xx: float, yy: float, _zz: float, _xy: float, xz: float, yz: float) -> float:

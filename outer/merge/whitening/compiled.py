@@ -54,7 +54,7 @@ class _Band:
     """Describes a band, which may be a transposed view, to the kernels."""
 
     def __init__(self, view: GradientView) -> None:
-        self._values, momentum, self._agreement, self._alignment_min = view
+        self._values, momentum, self._agreement, self._thresholds = view
         self.columns = wide.tile_columns(self._values)
         self.largest_tile = self._values[:, self.columns[-1]].size
         self._rows = _edges(wide.even_spans(len(self._values), wide.BLOCK_ROWS))
@@ -73,7 +73,7 @@ class _Band:
         if self._momentum is not None:
             stride = wide_sample_stride(self._values[:, columns])
             products = kernels.inner_products(*tile, np.float32(scale), self._momentum, stride).tolist()
-            strength, share = shares_of(products, self._alignment_min)
+            strength, share = shares_of(products, self._thresholds)
         kernels.scatter(*tile, np.float32(scale), strength, share, self._agreement)
 
 

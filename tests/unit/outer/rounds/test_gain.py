@@ -225,6 +225,13 @@ def test_the_mean_of_longer_deltas_persists_at_a_lower_alignment(start, steps, l
     assert fragment.commit(DIRECTION).alignment_min == pytest.approx(least, abs=0.002)
 
 
+@pytest.mark.parametrize(("steps", "cosine"), [(5, 0), (30, 0), (45, 0.4), (60, 0.8), (500, 0.8)])
+def test_whitening_may_turn_longer_deltas_less_far(start, steps, cosine):
+    fragment = start()
+    fragment.rows = [one.changed(steps=steps) for one in fragment.rows]
+    assert fragment.commit(DIRECTION).cosine_min == cosine
+
+
 @pytest.mark.parametrize("first_norm", [1.0, 1e-6], ids=["whitened", "barely moved"])
 def test_early_rounds_add_the_mean_only_if_all_were_whitened(start, first_norm):
     fragment = start()

@@ -11,7 +11,7 @@ from isles.outer.merge.backends import open_backend
 from isles.outer.merge.nesterov import FragmentState, make_version, outer_gradient
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.rules import start_merge
-from isles.outer.merge.whitening.adaptive import whiten_adaptively
+from isles.outer.merge.whitening.adaptive import Thresholds, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
 from isles.proto.codec import decode, encode, inspect
 from isles.proto.errors import NonFiniteError
@@ -71,8 +71,19 @@ def test_a_mean_that_persists_is_added_to_the_whitened_delta(alignment, share, a
     cosine = alignment * (white @ DELTA) / (DELTA @ DELTA)
     momentum = (basis * np.sign(np.diag(triangle))) @ [cosine, 0, np.sqrt(1 - cosine**2)]
     found = DELTA.copy()
-    whiten_adaptively(found, MATRIX, momentum.astype(np.float32), {0: 0.6}, alignment_min=0.7 * adds_mean)
+    whiten_adaptively(found, MATRIX, momentum.astype(np.float32), {0: 0.6}, thresholds=Thresholds(0.7 * adds_mean))
     expected = white + adds_mean * share * 0.6 * DELTA
+    assert np.linalg.norm(found - expected) < 1e-3 * np.linalg.norm(expected)
+
+
+@pytest.mark.parametrize(("multiple", "strength"), [(0, 1), (0.9, 1), (2, 0.5)])
+def test_whitening_that_turns_a_tile_too_far_is_weakened(multiple, strength):
+    delta = DELTA + 5 * np.ones(400, np.float32)
+    white = delta.copy()
+    whiten(white, MATRIX)
+    record = make_record(1).changed(cosine_min=multiple * float(white @ delta / (delta @ delta)))
+    found = outer_gradient(delta.copy(), {0: 0.6}, FragmentState(delta, white), record, MATRIX)
+    expected = strength * white + (1 - strength) * 0.6 * delta
     assert np.linalg.norm(found - expected) < 1e-3 * np.linalg.norm(expected)
 
 

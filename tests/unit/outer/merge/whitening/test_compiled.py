@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.merge.whitening import adaptive, wide
 from isles.outer.merge.whitening import tiles as whitening
-from isles.outer.merge.whitening.adaptive import whiten_adaptively
+from isles.outer.merge.whitening.adaptive import Thresholds, whiten_adaptively
 from isles.proto.codec import parallel
 from tests.support.kernels import KINDS, compiled, draw, matrix_slices
 
@@ -48,7 +48,13 @@ class DirtyPool(VectorPool):
 def whitened(gradient, slices, momentum, adapt_bands=None):
     result, agreements = gradient.copy(), {one.start: 0.6 for one in slices}
     whiten_adaptively(
-        result, slices, momentum, agreements, has_wide_rule=True, alignment_min=0.7, adapt_bands=adapt_bands
+        result,
+        slices,
+        momentum,
+        agreements,
+        has_wide_rule=True,
+        thresholds=Thresholds(0.7, 0.5),
+        adapt_bands=adapt_bands,
     )
     return result
 
