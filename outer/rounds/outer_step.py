@@ -1,6 +1,6 @@
 """Choose the merge rule, the learning rate and the momentum of an automatic outer step. Pure.
 
-`OuterStepRule` in `automatic` measures the facts. `docs/reference/sync-rules.md` has the cases of `outer_step`.
+`OuterStepRule` in `step_rule` measures the facts. `docs/reference/sync-rules.md` has the cases of `outer_step`.
 """
 
 import math

@@ -54,7 +54,7 @@ LISTENERS = {
     "ops/compose/progress.py": "a Unix socket in a volume of the project, in a container without a network",
     "ops/chaos/proxy.py": "proxies that emulate a bad network",
     "ops/launcher/rank_group.py": "reserves a loopback port for the rendezvous of one worker's ranks",
-    "workers/integrations/session.py": "binds arguments to a signature, not a socket",
+    "workers/integrations/callback.py": "binds arguments to a signature, not a socket",
     "workers/learner/session/resume.py": "binds a model to the run, not a socket",
     "ops/run_dir.py": "checks whether a port is free",
     "ops/hosts/agent.py": "the broker's ports on an SSH host's loopback, and a Unix socket for the launcher's sessions",

@@ -178,8 +178,10 @@ class FrameworkSession:
     def close(self) -> None:
         """Leave without submitting work. Idempotent, and not collective."""
         self.is_over = True
-        self.learner.close()  # first, so that the model keeps its present weights
-        self.validation.abandon()
+        try:
+            self.learner.close()  # first, so that the model keeps its present weights
+        finally:
+            self.validation.abandon()
 
     def _divide(self, data: ScriptData | ScriptStream) -> None:
         learner = self.learner

@@ -69,8 +69,8 @@ class Engine:
         """Replaced by `start` if the script trains alone or in a trial."""
         self._decay = DecayWatch(options.optimizers)
         self.scaler = StepScaler(options.optimizers)
-        self._gate = StepGate(options.model, options.optimizers)
-        options.shares_thread = lambda: self._gate.is_thread_shared
+        self._gate = gate = StepGate(options.model, options.optimizers)
+        options.shares_thread = lambda: gate.is_thread_shared  # a cycle through `self` would keep a dropped engine
         if not options.is_alone:
             protect_loader_workers(self)
 

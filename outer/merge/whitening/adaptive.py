@@ -15,7 +15,7 @@ G then points along the momentum, round after round. The persistence rises with 
 back. It is 0 unless the merge record has an `alignment_min`.
 
 If one direction holds nearly all of G, whitening would all but stop it, and multiply the others. The strength is
-therefore at most cos(whitened(G), G) over the merge record's `cosine_min`.
+therefore at most cos(whitened(G), G) over the merge record's `cosine_min`. Without a momentum, it is always 1.
 
 Vectors always get the mean, for which every automatic outer step is stable. With the feature `wide-whitening`, that
 module supplies the tiles and whitened(G) of a wide matrix.

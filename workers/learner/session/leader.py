@@ -310,6 +310,8 @@ class Leader:
 
     def drain(self, total_seconds: float | None, *, is_final_wanted: bool) -> str:
         """See `Session.drain`. Return why the learner's state cannot be stored, or an empty string."""
+        if self.has_left:  # an error kept the other ranks from learning it
+            return ""
         machine, executor = self.machine, self.executor
         executor.check_model()
         executor.close()  # no more optimizer steps follow
