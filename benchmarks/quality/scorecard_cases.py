@@ -75,7 +75,7 @@ WORKLOADS: Final = (
     case("low-rate-muon", "tiny", 0.002, optimizer="muon", num_steps=600),
     case("low-rate-sgd", "tiny", 0.01, optimizer="sgd", num_steps=600, weight_decay=0.0),
     case("low-rate-tables", "factorisation", 0.004, num_steps=300),
-    # H grows to a twentieth of the run, because synchronising costs the workers time
+    # H grows to a fortieth of the run, because synchronising costs the workers time
     case("growing-low-rate", "tiny", 0.002, optimizer="muon", num_steps=800, round_time=COSTLY),
     case("growing-tuned", "tiny", 0.012, optimizer="muon", num_steps=800, round_time=COSTLY),
     # The same low rate, on a link that leaves the run a dozen rounds

@@ -34,7 +34,7 @@ SHORT_RUNS: Final[Mapping[int, Mapping[int, Mapping[int, tuple[float, float]]]]]
 }
 """A worker's steps -> the steps in a round's time -> workers -> the lowest and highest worth of four workloads."""
 LONG_STEPS: Final = 3200
-LONG_RUNS: Final[Mapping[int, Mapping[int, float]]] = {1: {4: 5.43, 8: 12.39}, 48: {4: 4.37, 8: 6.62}}
+LONG_RUNS: Final[Mapping[int, Mapping[int, float]]] = {1: {4: 5.49, 8: 12.79}, 48: {4: 4.42, 8: 7.19}}
 """The same for one workload with `LONG_STEPS`. One machine's weight decay was not tuned, so these are upper ends."""
 TUNED_WORTH: Final = 2.76
 """The lowest worth of four real workers on a slow link against a tuned machine. It scales the lower ends."""
