@@ -147,11 +147,12 @@ def test_a_cooldown_lowers_the_rate_and_ends_within_the_epoch(loop_cluster):
         rates.append(script.rate)
         script.scheduler.step()
         if place == (1, 2):
-            loop_cluster.ask(LowerBudget(cooldown=0.02))
+            loop_cluster.ask(LowerBudget(cooldown=0.1))
             until(lambda: learner.record.budget_cuts, "the cooldown")
 
-    epochs, _ = train(script, 20, after_step=after_step)
-    assert (numbers(epochs), epochs[1][1] < 10) == ([0, 1, 19], True)
+    data = loader(160, batch_size=2)  # the worker trains on for the few steps in which its last work is merged
+    epochs, _ = train(script, 20, data, after_step=after_step)
+    assert (numbers(epochs), epochs[1][1] < len(data)) == ([0, 1, 19], True)
     assert min(rates) < 0.005
 
 
