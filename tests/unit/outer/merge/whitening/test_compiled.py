@@ -45,7 +45,7 @@ class DirtyPool(VectorPool):
         return np.full(num_values, np.nan, np.float32)
 
 
-def whitened(gradient, slices, momentum, adapt_bands=None):
+def whitened(gradient, slices, momentum, adapt_bands=None, cosine_min=0.0):
     result, agreements = gradient.copy(), {one.start: 0.6 for one in slices}
     whiten_adaptively(
         result,
@@ -53,7 +53,7 @@ def whitened(gradient, slices, momentum, adapt_bands=None):
         momentum,
         agreements,
         has_wide_rule=True,
-        thresholds=Thresholds(0.7, 0.5),
+        thresholds=Thresholds(0.7, cosine_min),
         adapt_bands=adapt_bands,
     )
     return result
@@ -67,12 +67,13 @@ def opposing(gradient, slices, noise):
         return (noise * added.std() * np.random.default_rng(7).standard_normal(plain.size) - added).astype(np.float32)
 
 
-def assert_same_bits(gradient, slices, momentum):
+def assert_same_bits(gradient, slices, momentum, cosine_min=0.0):
     with compiled():
         from isles.outer.merge.whitening.compiled import adapt_bands
 
-    found = whitened(gradient, slices, momentum, partial(adapt_bands, pool=DirtyPool()))
-    assert np.array_equal(found.view(np.uint32), whitened(gradient, slices, momentum).view(np.uint32))
+    found = whitened(gradient, slices, momentum, partial(adapt_bands, pool=DirtyPool()), cosine_min)
+    expected = whitened(gradient, slices, momentum, cosine_min=cosine_min)
+    assert np.array_equal(found.view(np.uint32), expected.view(np.uint32))
 
 
 @pytest.mark.parametrize("kind", ["uneven columns", "zero tiles"])
@@ -80,6 +81,13 @@ def test_a_mean_that_persists(kind):
     gradient, slices = values_of(kind, (150, 200), 0), matrix_slices((150, 200))
     assert np.linalg.norm(whitened(gradient, slices, gradient)) > 1.1 * np.linalg.norm(gradient)
     assert_same_bits(gradient, slices, gradient)
+
+
+def test_whitening_that_turns_a_tile_too_far():
+    gradient, slices = values_of("uneven columns", (150, 200), 0), matrix_slices((150, 200))
+    weakened, full = (whitened(gradient, slices, gradient, cosine_min=one) for one in (0.8, 0.0))
+    assert np.linalg.norm(weakened) < 0.9 * np.linalg.norm(full)
+    assert_same_bits(gradient, slices, gradient, cosine_min=0.8)
 
 
 SIDES = st.integers(65, 200)
