@@ -1,4 +1,4 @@
-"""What the engine asks of a session. `run` has a broker, while `alone` and `trial` have none."""
+"""The base class of sessions. The one in `run` connects to a broker; those in `alone` and `trial` work offline."""
 
 from abc import abstractmethod
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What a learner needs before it connects: its ID and checkpoint folder, its log, and its privacy ledger."""
+"""Set up a learner's ID, checkpoint folder, log and privacy ledger before it connects."""
 
 import os
 from collections.abc import Callable

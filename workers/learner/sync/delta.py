@@ -52,7 +52,7 @@ class PendingDelta[V: Vector]:
     absolute: V | None = None
     """Mask of the values whose payload is theta instead of U (see `changing_buffers`)."""
     marks: V | None = None
-    """What the next payload says about each marked buffer."""
+    """The `Mode` of each marked buffer in the next payload."""
 
     @classmethod
     def under(cls, sync: SyncSettings, anchor: V, residual: V | None = None, version: int = 0) -> PendingDelta[V]:

@@ -39,7 +39,7 @@ class _Arrival:
     received: list[int] = field(default_factory=list)
     """The numbers of all payloads that the parts have received for it."""
     updates: list[int] = field(default_factory=list)
-    """Those of the updates."""
+    """The numbers of those payloads that are updates from the outer."""
     own: Buffer | None = None
     own_number: int | None = None
     """The own payload, if one of these versions contains it, and its number, if the parts have it."""
