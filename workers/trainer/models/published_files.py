@@ -10,6 +10,8 @@ from typing import Any, Final
 from safetensors import safe_open
 from safetensors.torch import save_file
 
+from isles.workers.learner.private_names import unloaded_keys_of
+
 INDEX: Final = "model.safetensors.index.json"
 SHARD: Final = "model-{:05}-of-{:05}.safetensors"
 
@@ -27,7 +29,7 @@ def add_unused_weights(model: Any, published: Sequence[Path], folder: Path) -> N
     saved, stored = _tensor_files(shards), _tensor_files(published)
     if not saved.keys() <= stored.keys():  # saved under other names, so a missing name may be a trained tensor
         return
-    patterns = getattr(model, "_keys_to_ignore_on_load_unexpected", None) or ()
+    patterns = unloaded_keys_of(model) or ()
     missing = stored.keys() - saved.keys() - model.state_dict().keys()
     if not (unused := sorted(name for name in missing if any(re.search(one, name) for one in patterns))):
         return

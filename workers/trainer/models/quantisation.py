@@ -17,6 +17,7 @@ lazy from transformers.pytorch_utils import Conv1D
 from isles.proto.rules.sizing import bytes_text
 from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.extras import require
+from isles.workers.learner.private_names import fp32_modules_of
 from isles.workers.learner.tensors.inspection import declare_digest
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
 from isles.workers.trainer.models.casting import compute_dtype
@@ -147,7 +148,7 @@ def _quantised_layers(model: nn.Module) -> dict[str, Any]:
 
 def use_stand_ins(model: Any, config: Any) -> None:
     """Replace the layers of a model on the meta device that transformers would load in 4 bits."""
-    skipped = modules_to_not_convert(model, _unpacked_layers(config), getattr(model, "_keep_in_fp32_modules", None))
+    skipped = modules_to_not_convert(model, _unpacked_layers(config), fp32_modules_of(model))
     for name, layer in list(model.named_modules()):
         if type(layer) in (nn.Linear, Conv1D) and should_convert_module(name, skipped):
             model.set_submodule(name, StandIn4bit(layer))

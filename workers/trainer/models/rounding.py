@@ -17,6 +17,7 @@ from torch import Tensor, nn
 lazy from peft.tuners.lora import LoraLayer
 
 from isles.proto.errors import UsageError
+from isles.workers.learner.private_names import fp32_modules_of, strict_fp32_modules_of
 from isles.workers.trainer.models.heads import output_embeddings, tied_parameters
 
 VALUES_AT_A_TIME: Final = 1 << 18
@@ -67,9 +68,9 @@ def convert_weights(model: Any, dtype: torch.dtype) -> None:
 
 def _loaded_type(model: Any, name: str, dtype: torch.dtype) -> torch.dtype:
     """Return the type of a parameter after `from_pretrained(dtype=dtype)`, which keeps sensitive ones in fp32."""
-    kept = list(getattr(model, "_keep_in_fp32_modules_strict", None) or ())
+    kept = list(strict_fp32_modules_of(model) or ())
     if dtype == torch.float16:
-        kept += getattr(model, "_keep_in_fp32_modules", None) or ()
+        kept += fp32_modules_of(model) or ()
     return torch.float32 if any(re.search(pattern.replace("*", ".*"), name) for pattern in kept) else dtype
 
 

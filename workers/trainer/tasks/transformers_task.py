@@ -11,6 +11,7 @@ from torch import nn
 
 from isles.proto.errors import ConfigError
 from isles.proto.run.record import Scalar
+from isles.workers.learner.private_names import unsaved_keys_of
 from isles.workers.trainer.data.dataset import PreparedData, load_records
 from isles.workers.trainer.data.settings import HUB_PREFIX
 from isles.workers.trainer.models.heads import tied_to_heads
@@ -187,7 +188,7 @@ class TransformersTask(PretrainedTask):
 
     def _adapt(self, model: Any) -> None:
         """Freeze what `save_pretrained` leaves out, such as Marian's positions: its training would be lost."""
-        unsaved = getattr(model, "_keys_to_ignore_on_save", None) or ()
+        unsaved = unsaved_keys_of(model) or ()
         for name, parameter in model.named_parameters():
             if name in unsaved and self._settings.model_rules.freezes_unsaved_tensors:
                 parameter.requires_grad_(False)

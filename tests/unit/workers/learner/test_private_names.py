@@ -9,6 +9,7 @@ import torch
 from isles.proto.errors import UsageError
 from isles.workers.learner import private_names
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
+from isles.workers.trainer.models.rounding import convert_weights
 
 WITHOUT_ANY = """
 from isles.workers.learner import private_names
@@ -36,6 +37,13 @@ def test_a_missing_member_is_reported_with_the_library_and_its_version():
     with pytest.raises(UsageError) as raised:
         private_names.local_tensor_of(torch.ones(1))
     assert f"torch {torch.__version__} has no Tensor._local_tensor" in str(raised.value)
+
+
+def test_a_model_that_does_not_name_its_fp32_modules_is_not_rounded():
+    model = torch.nn.Linear(2, 2)
+    with pytest.raises(UsageError, match=r"has no Linear\._keep_in_fp32_modules_strict"):
+        convert_weights(model, torch.bfloat16)
+    assert model.weight.dtype == torch.float32
 
 
 def test_a_missing_module_is_reported(monkeypatch):
