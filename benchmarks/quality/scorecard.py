@@ -27,7 +27,7 @@ from benchmarks.convergence.results import Results, Run
 from benchmarks.measure.host import announce
 from benchmarks.quality.cases import DATA_PARALLEL, Sources, Trial, Workload
 from benchmarks.quality.provenance import differences, identity_of
-from benchmarks.quality.run import train_missing
+from benchmarks.quality.run import MODEL, train_missing
 from benchmarks.quality.scorecard_cases import WORKLOADS
 from benchmarks.quality.speed_up import IMAGES
 
@@ -166,7 +166,8 @@ def main() -> int:
     announce()
     with tempfile.TemporaryDirectory() as folder:
         write_code(Path(folder))
-        return compare(arguments, workloads, Sources(arguments.text, None, "", arguments.images, Path(folder)))
+        sources = Sources(arguments.text, arguments.text, MODEL, arguments.images, Path(folder))
+        return compare(arguments, workloads, sources)
 
 
 def compare(arguments: argparse.Namespace, workloads: Sequence[Workload], sources: Sources) -> int:
