@@ -36,8 +36,6 @@ DEVICE: Final = "link0"
 TUN_DEVICE: Final = "/dev/net/tun"
 _SET_INTERFACE: Final = 0x400454CA
 _IS_TUN, _NO_PREFIX = 0x1, 0x1000
-_TCP: Final = 6
-"""IPv4 protocol number."""
 _MEGABIT: Final = 1e6
 
 
@@ -63,8 +61,6 @@ class Traffic:
 
     num_bytes: int = 0
     """Bytes including packet headers."""
-    stream_bytes: int = 0
-    """TCP payload bytes, including retransmissions."""
     num_lost: int = 0
     busy_seconds: float = 0.0
     """Time that a rate-limited link spent sending."""
@@ -197,19 +193,12 @@ class _Direction:
             traffic.num_lost += 1
             return None
         traffic.num_bytes += len(packet)
-        traffic.stream_bytes += stream_bytes(packet)
         if not rate:
             return now
         traffic.queue_seconds_max = max(traffic.queue_seconds_max, begin - now)
         traffic.busy_seconds += 8 * len(packet) / rate
         self.free_at = begin + 8 * len(packet) / rate
         return self.free_at
-
-
-def stream_bytes(packet: bytes) -> int:
-    """Return the TCP payload length of an IPv4 packet."""
-    head = 4 * (packet[0] & 0xF)
-    return len(packet) - head - 4 * (packet[head + 12] >> 4) if packet[9] == _TCP and len(packet) > head + 12 else 0
 
 
 def _open_tun(name: str) -> int:

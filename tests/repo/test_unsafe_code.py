@@ -47,7 +47,6 @@ NAMES_BY_VALUE = {
     "benchmarks/quality/adapters.py": "the attributes of the task that it wraps",
     "benchmarks/quality/momentum.py": "the attributes of the task that it wraps",
     "benchmarks/scale/learners.py": "columns of its own table",
-    "benchmarks/wan/rounds_taps.py": "the methods that it wraps",
     "ops/compose/slots.py": "two fixed modules of torch",
     "ops/planning/capacity/measure.py": "the parts of the outer's state",
     "brokers/service.py": "the level of a log line of ours",
