@@ -54,7 +54,7 @@ def test_a_slow_learner_may_make_the_last_versions_alone(monkeypatch):
     drain_next = simulation.drain_next_learner
 
     def drain_quick_learners_first(simulator):
-        quick = [one for one in simulation._training(simulator) if one.actor.turns_per_step == 1]
+        quick = [one for one in simulator.training() if one.actor.turns_per_step == 1]
         if quick:
             simulation._drain(simulator, quick[0])
         else:

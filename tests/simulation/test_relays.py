@@ -13,12 +13,13 @@ from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.disk import FOLDER, SimulatedFiles
 from isles.ops.simulation.event_queue import Timeline
 from isles.ops.simulation.faults import RELAY_FAULTS
+from isles.ops.simulation.injectors import RELAY_INJECTORS
 from isles.ops.simulation.invariants import CreditChecker
 from isles.ops.simulation.network import LAN, Network
 from isles.ops.simulation.nodes.process import Clock, Process
 from isles.ops.simulation.relay_scenario import SITES, RelayScenario
 from isles.ops.simulation.scenario import Scenario
-from isles.ops.simulation.simulator import RELAY_INJECTORS, Simulator
+from isles.ops.simulation.simulator import Simulator
 from isles.proto.client.protocol import Send
 from isles.proto.messages import Channel, Chunk, Done, Hint, Message, NewVersion, Offer
 from support.broker_harness import blob_of
