@@ -11,6 +11,7 @@ from typing import Any, Final
 from torch import Tensor
 from torch.optim import Optimizer
 
+from isles.workers.learner import private_names
 from isles.workers.learner.optimizers.replays import GraphWatch
 from isles.workers.learner.shared_patch import SharedPatch
 
@@ -33,6 +34,8 @@ def is_wrapper(optimizer: Optimizer) -> bool:
 
 def has_hooks(optimizer: Optimizer) -> bool:
     """Return whether its own steps can be seen. Accelerate's and Opacus's wrappers lack the hooks of an `Optimizer`."""
+    if type(optimizer).__module__.startswith("torch.optim."):
+        return private_names.step_hooks_of(optimizer) is not None  # raises if torch has renamed them
     return hasattr(optimizer, "_optimizer_step_post_hooks")
 
 

@@ -21,6 +21,7 @@ from torch.optim.lr_scheduler import (
 
 from isles.proto.errors import UsageError
 from isles.proto.run.script_differences import DECAY, WARMUP
+from isles.workers.learner import private_names
 
 SCHEDULED_KEYS: Final = ("lr", "momentum", "betas")
 """The entries of a parameter group that torch's schedulers write."""
@@ -220,8 +221,8 @@ def _copy_for(optimizer: SGD, scheduler: LRScheduler) -> LRScheduler:
     twin = copy.copy(scheduler)
     twin.optimizer = optimizer
     twin.base_lrs = list(map(float, getattr(scheduler, "base_lrs", ())))  # a tensor would be written to
-    if parts := vars(scheduler).get("_schedulers"):
-        vars(twin)["_schedulers"] = [_copy_for(optimizer, part) for part in parts]
+    if isinstance(scheduler, ChainedScheduler | SequentialLR):
+        vars(twin)["_schedulers"] = [_copy_for(optimizer, part) for part in private_names.schedulers_of(scheduler)]
     return twin
 
 
@@ -241,14 +242,13 @@ def set_value(group: dict[str, Any], key: str, value: Any) -> None:
 
 def _restart(scheduler: LRScheduler, *, keeps_rates: bool = False) -> None:
     """Put a scheduler at step 0. No copy of that state exists if the framework has restored it from a checkpoint."""
-    parts = vars(scheduler).get("_schedulers", [])
     if isinstance(scheduler, ChainedScheduler):  # each part changes the rate that the one before it has set
-        for index, part in enumerate(parts):
+        for index, part in enumerate(private_names.schedulers_of(scheduler)):
             _restart(part, keeps_rates=keeps_rates or index > 0)
     elif isinstance(scheduler, SequentialLR):  # its constructor undoes the parts' first steps, and chooses one
-        for part in parts:
+        for part in (parts := private_names.schedulers_of(scheduler)):
             _restart(part, keeps_rates=keeps_rates)
-        SequentialLR.__init__(scheduler, scheduler.optimizer, parts, vars(scheduler)["_milestones"])
+        SequentialLR.__init__(scheduler, scheduler.optimizer, parts, private_names.milestones_of(scheduler))
     else:
         if not keeps_rates:
             _set_groups(scheduler, [{"lr": rate, "initial_lr": rate} for rate in scheduler.base_lrs])

@@ -56,7 +56,8 @@ def extend_grouped_products() -> None:
 
 def _forward(wrappers: list[Any], *inputs: Any, **options: Any) -> Any:
     experts = wrappers[0].get_base_layer()
-    if getattr(getattr(experts, "config", None), "_experts_implementation", None) not in ("auto", "grouped_mm"):
+    config = getattr(experts, "config", None)
+    if config is None or private_names.experts_implementation_of(config) not in ("auto", "grouped_mm"):
         factors = {one.parameter_name: get_delta_factors(one, one.active_adapters[0]) for one in wrappers}
         run = partial(_folded, experts, dict(experts.named_parameters()), factors)
         return checkpoint(partial(run, options), *inputs, use_reentrant=False)

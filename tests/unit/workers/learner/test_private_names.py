@@ -8,6 +8,7 @@ import torch
 
 from isles.proto.errors import UsageError
 from isles.workers.learner import private_names
+from isles.workers.learner.optimizers.adapter import has_hooks
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
 from isles.workers.trainer.models.rounding import convert_weights
 
@@ -44,6 +45,13 @@ def test_a_model_that_does_not_name_its_fp32_modules_is_not_rounded():
     with pytest.raises(UsageError, match=r"has no Linear\._keep_in_fp32_modules_strict"):
         convert_weights(model, torch.bfloat16)
     assert model.weight.dtype == torch.float32
+
+
+def test_an_optimizer_of_torch_never_counts_as_one_without_hooks():
+    optimizer = torch.optim.SGD(torch.nn.Linear(2, 2).parameters())
+    del optimizer._optimizer_step_post_hooks
+    with pytest.raises(UsageError, match=r"has no SGD\._optimizer_step_post_hooks"):
+        has_hooks(optimizer)
 
 
 def test_a_missing_module_is_reported(monkeypatch):
