@@ -1,5 +1,6 @@
 """The full settings of a trial. They are stored with its result, which counts only while they are the same."""
 
+import gc
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -85,6 +86,7 @@ def identity_of(trial: Trial, sources: Sources) -> dict[str, str]:
 
 def measure(trial: Trial, sources: Sources) -> Run:
     """Train, and return the result with its settings."""
+    gc.collect()  # the previous simulator is in a reference cycle, and may hold 10 GB
     return replace(train(trial, sources), settings=settings_of(trial._replace(seed=SWEEP_SEED), sources))
 
 
