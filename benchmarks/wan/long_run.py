@@ -34,10 +34,11 @@ from benchmarks.measure.host import announce
 from benchmarks.measure.limits import Limit, exit_code
 from benchmarks.quality.cases import steps_to_reach
 from benchmarks.wan.links import unsupported_reason
-from benchmarks.wan.loss import SHORT, attempt
+from benchmarks.wan.loss import SHORT, add_slowdown, attempt
 from benchmarks.wan.loss_job import MUON, Job, RunError
 from benchmarks.wan.loss_report import draw, notes, search_table
 from benchmarks.wan.loss_runs import PendingError, Row, Runs, mean_row
+from benchmarks.wan.loss_sites import run_slowed
 from benchmarks.wan.loss_study import BY_RATE, PRESET, Study
 from isles.ops.terminal.plotting import check_plot
 from isles.proto.runtime.cores import available_cores
@@ -159,6 +160,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time; 0 only reports")
     parser.add_argument("--short", action="store_true", help="smoke test: a tiny model, and no search of the rate")
     parser.add_argument("--vocabulary", action="store_true", help="train the GPT with word pieces")
+    add_slowdown(parser)
     arguments = parser.parse_args()
     if arguments.plot:
         check_plot(arguments.plot)
@@ -176,7 +178,7 @@ def main() -> int:
     if reason := unsupported_reason():
         print(f"nothing was measured: {reason}")
         return 0 if arguments.short else 2
-    study = kind(Runs(base, arguments.json), search_steps)
+    study = kind(Runs(base, arguments.json, partial(run_slowed, slowdown=arguments.slowdown)), search_steps)
     study.runs.deadline = time.monotonic() + 60 * arguments.minutes
     is_sound = attempt(partial(list, table(study)))
     code = show(study, arguments.plot)

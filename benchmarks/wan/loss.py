@@ -45,6 +45,7 @@ from benchmarks.wan.links import unsupported_reason
 from benchmarks.wan.loss_job import Job, RunError
 from benchmarks.wan.loss_report import draw, limits, report, saved_rows
 from benchmarks.wan.loss_runs import PendingError, Runs
+from benchmarks.wan.loss_sites import run_slowed
 from benchmarks.wan.loss_study import FLEETS, ROWS, Study
 from isles.ops.terminal.plotting import check_plot
 from isles.proto.runtime.cores import available_cores
@@ -64,6 +65,15 @@ FLAGS: Final = {
 }
 
 
+def add_slowdown(parser: argparse.ArgumentParser) -> None:
+    def factor(text: str) -> float:
+        if not 1 <= (value := float(text)) < math.inf:
+            raise argparse.ArgumentTypeError("must be at least 1")
+        return value
+
+    parser.add_argument("--slowdown", type=factor, default=1.0, help="stretch steps and links, if the host is too slow")
+
+
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
@@ -74,6 +84,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--forget-isles", action="store_true", help="first drop its saved runs, as after a new rule")
     parser.add_argument("--search-steps", type=int, help="steps in the shorter searches; 0 for no search at all")
     parser.add_argument("--short", action="store_true", help="smoke test: a tiny model, two learners, few steps")
+    add_slowdown(parser)
     for name, text in FLAGS.items():
         parser.add_argument(f"--{name.replace('_', '-')}", type=type(asdict(Job())[name]), help=text)
     arguments = parser.parse_args()
@@ -158,7 +169,7 @@ def main() -> int:
     if not find_spec("torchft"):
         print("torchft is not installed, so its rows do not run: see benchmarks/wan/README.md")
         names = [name for name in names if ROWS[name].group != "peers"]
-    runs = Runs(arguments.base, arguments.json)
+    runs = Runs(arguments.base, arguments.json, partial(run_slowed, slowdown=arguments.slowdown))
     if arguments.forget_isles:
         runs.forget("isles", "simulated", "plan")
     study = make_study(runs, arguments.search_steps)

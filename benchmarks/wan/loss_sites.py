@@ -7,7 +7,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -75,6 +75,19 @@ def run_job(job: Job) -> Result:
             return _train_sites(job, fleet, sites, restart)
     except (SystemExit, OSError, subprocess.SubprocessError) as error:
         raise RunError(str(error)) from error
+
+
+def run_slowed(job: Job, slowdown: float) -> Result:
+    """Run with steps and links that take `slowdown` times as long, and return the seconds divided by that.
+
+    This stands for a host that is so much faster. isles' own timers keep their length.
+    """
+    if slowdown == 1 or job.is_one_process:
+        return run_job(job)
+    job = replace(job, megabits=job.megabits / slowdown, milliseconds=job.milliseconds * slowdown)
+    result = run_job(replace(job, pace_seconds=job.pace_seconds * slowdown))
+    result |= {name: result[name] / slowdown for name in ("busy_seconds", "round_seconds") if result.get(name)}
+    return result | {"curve": [(seconds / slowdown, loss) for seconds, loss in result["curve"]], "slowdown": slowdown}
 
 
 def _train_sites(job: Job, fleet: Fleet, sites: Sites, restart_broker: Callable[[float], None] | None) -> Result:
