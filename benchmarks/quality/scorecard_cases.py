@@ -62,7 +62,7 @@ WORKLOADS: Final = (
     # Real vocabularies on slow links
     case("vocabulary-tied", "tied", 0.004, num_steps=800, round_time=RoundTime(0.5, 0.5, 0.2, 20)),
     case("vocabulary-untied", "untied", 0.004, num_steps=800, round_time=RoundTime(0.5, 0.5, 0.2, 20)),
-    case("vocabulary-fine-tune", "full", 0.00005, num_steps=40, round_time=RoundTime(0.5, 0.5, 0.2, 3)),
+    case("vocabulary-fine-tune", "full", 0.00005, num_learners=2, num_steps=40, round_time=RoundTime(0.5, 0.5, 0.2, 3)),
     # Quick rounds
     case("many-workers", "tiny", 0.006, num_learners=32, num_steps=300),
     case("wide-gpt", "wide", 0.002, num_steps=200),
