@@ -1,16 +1,24 @@
 """What each kind of fault does to a simulated run."""
 
+import random
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Any, Final, Protocol, cast
 
 from isles.brokers.core.rollback_points import all_points
+from isles.ops.simulation.ending_scenario import EndingChecker
+from isles.ops.simulation.event_queue import Timeline
 from isles.ops.simulation.faults import Kind, NetworkFault, ProcessFault, RelayFault
+from isles.ops.simulation.invariants import InvariantChecker
 from isles.ops.simulation.mixed_scenario import draw_block, is_mixed_seed
-from isles.ops.simulation.network import REGIONS, Direction, FaultWindow
+from isles.ops.simulation.network import REGIONS, Direction, FaultWindow, Network
 from isles.ops.simulation.nodes.broker import Crash
-from isles.ops.simulation.nodes.process import Process
+from isles.ops.simulation.nodes.broker_host import BrokerMachine
+from isles.ops.simulation.nodes.learner import LearnerActor
+from isles.ops.simulation.nodes.outer import OuterActor
+from isles.ops.simulation.nodes.process import LearnerSlot, Process
+from isles.ops.simulation.nodes.relay_routes import Relays
+from isles.ops.simulation.scenario import Scenario
 from isles.ops.simulation.waiting_scenario import DISK_FULL_SECONDS, OUTERS_AWAY_SECONDS, is_waiting_seed
-lazy from isles.ops.simulation.simulator import Simulator
 
 FAULT_WINDOW_SECONDS: Final = (1.0, 8.0)
 """Range of durations of a network or disk fault: up to a few lease periods."""
@@ -30,7 +38,30 @@ BLOBS_CORRUPTED: Final = (1, 3)
 """Range of the number of blobs corrupted by one bit rot fault."""
 
 
-def inject_network_fault(simulator: Simulator, kind: NetworkFault) -> None:
+class Target(Protocol):
+    """The parts of the simulator that a fault can reach."""
+
+    rng: random.Random
+    scenario: Scenario
+    timeline: Timeline
+    network: Network
+    machine: BrokerMachine
+    relays: Relays
+    slots: list[LearnerSlot]
+    invariants: InvariantChecker
+    ending: EndingChecker
+    num_faults: int
+    num_losses: int
+
+    def learners(self) -> list[Process[LearnerActor]]: ...
+    def training(self) -> list[Process[LearnerActor]]: ...
+    def outers(self) -> list[Process[OuterActor]]: ...
+    def kill(self, process: Process[Any], restart_at: float) -> None: ...
+    def replace(self, process: Process[Any], time: float) -> None: ...
+    def freeze(self, process: Process[Any], until: float) -> None: ...
+
+
+def inject_network_fault(simulator: Target, kind: NetworkFault) -> None:
     """Start a network fault at a random region or process."""
     rng = simulator.rng
     names = [slot.name for slot in simulator.slots] + ["outer-a", "outer-b"]
@@ -42,7 +73,7 @@ def inject_network_fault(simulator: Simulator, kind: NetworkFault) -> None:
     simulator.timeline.trace(f"FAULT {window}")
 
 
-def kill_learner(simulator: Simulator) -> None:
+def kill_learner(simulator: Target) -> None:
     """Kill a random learner. It restarts soon, from a checkpoint of any age or from none."""
     learners = simulator.learners()
     if learners:
@@ -51,7 +82,7 @@ def kill_learner(simulator: Simulator) -> None:
         simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
 
 
-def kill_outer(simulator: Simulator) -> None:
+def kill_outer(simulator: Target) -> None:
     """Kill a random outer, losing all its in-memory state."""
     outers = simulator.outers()
     if outers:
@@ -60,7 +91,7 @@ def kill_outer(simulator: Simulator) -> None:
         simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
 
 
-def kill_broker(simulator: Simulator) -> None:
+def kill_broker(simulator: Target) -> None:
     """Kill the broker between events, inside a transaction, or between a commit and its replies."""
     if simulator.machine.broker.is_up:
         crash = simulator.rng.choice(CRASHES)
@@ -68,7 +99,7 @@ def kill_broker(simulator: Simulator) -> None:
         simulator.machine.kill(crash)
 
 
-def fail_power(simulator: Simulator) -> None:
+def fail_power(simulator: Target) -> None:
     """Cut power to the broker's host, often during disk operations."""
     after = None
     if simulator.machine.broker.is_up and simulator.rng.random() < TORN_CHANCE:
@@ -79,7 +110,7 @@ def fail_power(simulator: Simulator) -> None:
     simulator.machine.fail_power(after)
 
 
-def black_out(simulator: Simulator) -> None:
+def black_out(simulator: Target) -> None:
     """Stop all processes and hosts at once."""
     simulator.timeline.trace("FAULT blackout")
     processes: list[Process[Any]] = [*simulator.learners(), *simulator.outers()]
@@ -90,7 +121,7 @@ def black_out(simulator: Simulator) -> None:
     simulator.machine.fail_power(None)
 
 
-def freeze(simulator: Simulator) -> None:
+def freeze(simulator: Target) -> None:
     """Suspend a random process, possibly until long after its lease expires."""
     rng = simulator.rng
     until = simulator.timeline.now + rng.uniform(*FREEZE_SECONDS)
@@ -103,7 +134,7 @@ def freeze(simulator: Simulator) -> None:
         simulator.freeze(process, until)
 
 
-def leave_zombie(simulator: Simulator) -> None:
+def leave_zombie(simulator: Target) -> None:
     """Suspend a random process and start a replacement. The original later resumes as a zombie."""
     rng = simulator.rng
     candidates: list[Process[Any]] = [*simulator.learners(), *simulator.outers()]
@@ -116,21 +147,21 @@ def leave_zombie(simulator: Simulator) -> None:
         simulator.replace(process, simulator.timeline.now + rng.uniform(0.0, 3.0))
 
 
-def slow_disk(simulator: Simulator) -> None:
+def slow_disk(simulator: Target) -> None:
     """Temporarily slow down the broker's disk."""
     until = simulator.timeline.now + simulator.rng.uniform(*FAULT_WINDOW_SECONDS)
     simulator.timeline.trace(f"FAULT slow disk until {until:.1f}")
     simulator.machine.slow_disk(SLOW_DISK_SECONDS * simulator.rng.random(), until)
 
 
-def fill_disk(simulator: Simulator) -> None:
+def fill_disk(simulator: Target) -> None:
     """Temporarily leave the broker's disk without free space."""
     until = simulator.timeline.now + simulator.rng.uniform(*FAULT_WINDOW_SECONDS)
     simulator.timeline.trace(f"FAULT full disk until {until:.1f}")
     simulator.machine.fill_disk(until)
 
 
-def corrupt(simulator: Simulator) -> None:
+def corrupt(simulator: Target) -> None:
     """Corrupt a few blobs on the broker's disk, whether or not the broker is running."""
     for _ in range(simulator.rng.randint(*BLOBS_CORRUPTED)):
         found = simulator.machine.corrupt()
@@ -138,7 +169,7 @@ def corrupt(simulator: Simulator) -> None:
             simulator.timeline.trace(f"FAULT bit rot: {found}")
 
 
-def roll_back_run(simulator: Simulator) -> None:
+def roll_back_run(simulator: Target) -> None:
     """Stop the broker and return to a random intact point, which may undo an earlier rollback."""
     machine, rollbacks = simulator.machine, simulator.invariants.rollbacks
     points = all_points(machine.broker.index, rollbacks.record)
@@ -155,7 +186,7 @@ def roll_back_run(simulator: Simulator) -> None:
         simulator.num_losses += len(simulator.slots)  # every learner's rounding error at that point
 
 
-def kill_relay(simulator: Simulator) -> None:
+def kill_relay(simulator: Target) -> None:
     """Kill a random relay, or cut its power immediately or during disk operations."""
     relay = simulator.rng.choice(simulator.relays.machines)
     simulator.timeline.trace(f"FAULT kill {relay.name}")
@@ -169,7 +200,7 @@ def kill_relay(simulator: Simulator) -> None:
             relay.fail_power(simulator.rng.randint(0, 6))
 
 
-def freeze_relay(simulator: Simulator) -> None:
+def freeze_relay(simulator: Target) -> None:
     """Suspend a random relay."""
     relay = simulator.rng.choice(simulator.relays.machines)
     until = simulator.timeline.now + simulator.rng.uniform(*FREEZE_SECONDS)
@@ -177,7 +208,7 @@ def freeze_relay(simulator: Simulator) -> None:
     relay.freeze(until)
 
 
-def cut_relay(simulator: Simulator) -> None:
+def cut_relay(simulator: Target) -> None:
     """Partition a random relay from the home broker. Its learners can still reach it."""
     relay = simulator.rng.choice(simulator.relays.machines)
     window = FaultWindow("partition", relay.name, simulator.timeline.now + simulator.rng.uniform(*CUT_SECONDS))
@@ -185,28 +216,28 @@ def cut_relay(simulator: Simulator) -> None:
     simulator.timeline.trace(f"FAULT {window}")
 
 
-def lose_relay_disk(simulator: Simulator) -> None:
+def lose_relay_disk(simulator: Target) -> None:
     """Restart a random relay with an empty outbox and cache."""
     relay = simulator.rng.choice(simulator.relays.machines)
     simulator.timeline.trace(f"FAULT {relay.name} loses its disk")
     relay.lose_disk()
 
 
-def roll_back_relay_disk(simulator: Simulator) -> None:
+def roll_back_relay_disk(simulator: Target) -> None:
     """Restart a random relay from an old disk backup, with already answered offers and a stale cache."""
     relay = simulator.rng.choice(simulator.relays.machines)
     simulator.timeline.trace(f"FAULT {relay.name} has an old copy of its disk")
     relay.roll_back_disk()
 
 
-def corrupt_relay_blob(simulator: Simulator) -> None:
+def corrupt_relay_blob(simulator: Target) -> None:
     """Corrupt a blob on a random relay's disk."""
     found = simulator.rng.choice(simulator.relays.machines).corrupt()
     if found:
         simulator.timeline.trace(f"FAULT bit rot at a relay: {found}")
 
 
-RELAY_INJECTORS: Final[dict[RelayFault, Callable[[Simulator], None]]] = {
+RELAY_INJECTORS: Final[dict[RelayFault, Callable[[Target], None]]] = {
     "kill relay": kill_relay,
     "freeze relay": freeze_relay,
     "cut relay": cut_relay,
@@ -214,7 +245,7 @@ RELAY_INJECTORS: Final[dict[RelayFault, Callable[[Simulator], None]]] = {
     "old disk of relay": roll_back_relay_disk,
     "rot at relay": corrupt_relay_blob,
 }
-PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[Simulator], None]]] = {
+PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[Target], None]]] = {
     "kill learner": kill_learner,
     "kill outer": kill_outer,
     "kill broker": kill_broker,
@@ -229,7 +260,7 @@ PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[Simulator], None]]] = {
 }
 
 
-def stop_rounds(simulator: Simulator) -> None:
+def stop_rounds(simulator: Target) -> None:
     """Begin the long outages of a waiting seed: without outers, and later with a full disk."""
     now, num_faults = simulator.timeline.now, simulator.scenario.faults.num_faults
     if simulator.num_faults == num_faults // 2:
@@ -241,7 +272,7 @@ def stop_rounds(simulator: Simulator) -> None:
         simulator.machine.fill_disk(now + DISK_FULL_SECONDS)
 
 
-def block_learner(simulator: Simulator) -> None:
+def block_learner(simulator: Target) -> None:
     """Sometimes leave a training learner half-connected."""
     names = [process.name for process in simulator.training()]
     if window := draw_block(simulator.rng, names, simulator.timeline.now):
@@ -249,7 +280,7 @@ def block_learner(simulator: Simulator) -> None:
         simulator.network.begin(window)
 
 
-def inject_fault(simulator: Simulator, kind: Kind) -> None:
+def inject_fault(simulator: Target, kind: Kind) -> None:
     """Inject a fault of this kind, and those that the seed's scenario adds to it."""
     if kind in PROCESS_INJECTORS:
         PROCESS_INJECTORS[kind](simulator)
