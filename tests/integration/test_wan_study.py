@@ -305,6 +305,17 @@ def test_the_long_run_tunes_the_baselines_and_gives_isles_the_recipe_of_one_mach
     assert real == [("muon", 0, ""), ("muon", 1, ""), ("muon", 2, ""), ("muon", 0, "decoupled")]
 
 
+def test_a_slowed_run_keeps_the_ratio_of_link_to_step_and_reports_the_jobs_own_time(monkeypatch):
+    from benchmarks.wan import loss_sites
+    from benchmarks.wan.loss_job import Job
+
+    jobs = []
+    monkeypatch.setattr(loss_sites, "run_job", lambda job: jobs.append(job) or modelled(job))
+    slowed = loss_sites.run_slowed(Job(), 2)
+    assert jobs == [Job(pace_seconds=1, megabits=1, milliseconds=160)]
+    assert slowed == modelled(Job()) | {"busy_seconds": 0.5, "round_seconds": 0.5, "slowdown": 2}
+
+
 def test_a_mean_row_has_the_mean_time_loss_and_traffic():
     from benchmarks.wan.loss_job import Job
     from benchmarks.wan.loss_runs import Row, mean_row
