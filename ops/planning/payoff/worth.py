@@ -40,7 +40,7 @@ TUNED_WORTH: Final = 2.76
 """The lowest worth of four real workers on a slow link against a tuned machine. It scales the lower ends."""
 VOCABULARY_STEPS: Final = 1200
 VOCABULARY_ROUND_STEPS: Final = 30
-VOCABULARY_WORTH: Final = 1.35
+VOCABULARY_WORTH: Final = 1.38
 """The lowest worth of four real workers with a token table, against a machine whose batch is tuned too."""
 STEPS_MIN: Final = 10
 """With so few steps, workers are taken to be worth only one machine."""
