@@ -450,6 +450,9 @@ class Simulator:
             what(self.now, *details)
         # A learner sends the rest of its work once its open contribution is merged.
         self.drain(max(self.duration, self.finished_at) + max(learner.latency for learner in self.learners))
+        for learner in self.learners:  # their hooks would keep the optimizers and the models alive
+            learner.decay_watch.close()
+            learner.scaler.close()
         model = self.fleet.models[0]
         parameters = dict(model.named_parameters())
         for fragment, state in enumerate(self.states):
