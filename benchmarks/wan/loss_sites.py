@@ -80,7 +80,7 @@ def run_job(job: Job) -> Result:
 def run_slowed(job: Job, slowdown: float) -> Result:
     """Run with steps and links that take `slowdown` times as long, and return the seconds divided by that.
 
-    This stands for a host that is so much faster. isles' own timers keep their length.
+    This imitates a host that is `slowdown` times as fast. isles' own timers keep their length.
     """
     if slowdown == 1 or job.is_one_process:
         return run_job(job)

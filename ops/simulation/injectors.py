@@ -1,7 +1,7 @@
-"""What each kind of fault does to a simulated run."""
+"""Inject faults into a simulated run."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol, cast
 
 from isles.brokers.core.rollback_points import all_points
@@ -73,20 +73,10 @@ def inject_network_fault(simulator: Target, kind: NetworkFault) -> None:
     simulator.timeline.trace(f"FAULT {window}")
 
 
-def kill_learner(simulator: Target) -> None:
-    """Kill a random learner. It restarts soon, from a checkpoint of any age or from none."""
-    learners = simulator.learners()
-    if learners:
-        process = simulator.rng.choice(learners)
-        simulator.timeline.trace(f"FAULT kill {process.name}")
-        simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
-
-
-def kill_outer(simulator: Target) -> None:
-    """Kill a random outer, losing all its in-memory state."""
-    outers = simulator.outers()
-    if outers:
-        process = simulator.rng.choice(outers)
+def kill_one(simulator: Target, processes: Sequence[Process[Any]]) -> None:
+    """Kill a random one of these. It restarts soon; a learner does so from a checkpoint of any age, or from none."""
+    if processes:
+        process = simulator.rng.choice(processes)
         simulator.timeline.trace(f"FAULT kill {process.name}")
         simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
 
@@ -246,8 +236,8 @@ RELAY_INJECTORS: Final[dict[RelayFault, Callable[[Target], None]]] = {
     "rot at relay": corrupt_relay_blob,
 }
 PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[Target], None]]] = {
-    "kill learner": kill_learner,
-    "kill outer": kill_outer,
+    "kill learner": lambda simulator: kill_one(simulator, simulator.learners()),
+    "kill outer": lambda simulator: kill_one(simulator, simulator.outers()),
     "kill broker": kill_broker,
     "power failure": fail_power,
     "blackout": black_out,
