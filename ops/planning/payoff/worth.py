@@ -36,7 +36,7 @@ SHORT_RUNS: Final[Mapping[int, Mapping[int, Mapping[int, tuple[float, float]]]]]
 LONG_STEPS: Final = 3200
 LONG_RUNS: Final[Mapping[int, Mapping[int, float]]] = {1: {4: 5.49, 8: 12.79}, 48: {4: 4.42, 8: 7.19}}
 """The same for one workload with `LONG_STEPS`. One machine's weight decay was not tuned, so these are upper ends."""
-TUNED_WORTH: Final = 2.76
+TUNED_WORTH: Final = 2.64
 """The lowest worth of four real workers on a slow link against a tuned machine. It scales the lower ends."""
 VOCABULARY_STEPS: Final = 1200
 VOCABULARY_ROUND_STEPS: Final = 30

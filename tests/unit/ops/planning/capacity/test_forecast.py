@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 
@@ -96,13 +97,16 @@ def test_a_join_and_a_restart_include_the_versions_since_the_checkpoint():
     assert restart_seconds(plan(), 2) == pytest.approx((3 * 27.1 + 2 * 9 * 1.35) / 3.5 + 3 * 4 + 2 * 48)
 
 
-def test_the_plan_agrees_with_the_rounds_and_the_delay_of_a_real_run():
+def test_the_plan_agrees_with_the_rounds_and_the_delay_of_real_runs():
     runs = json.loads((Path(__file__).parents[5] / "benchmarks/wan/long_run.json").read_text())["results"]
-    real = runs["isles optimizer=muon rate=0.004 weight_decay=0.00625"]
+    real = [
+        runs[f"isles optimizer=muon rate=0.004 weight_decay=0.00625{end}"] for end in ("", " repeat=1", " repeat=2")
+    ]
     links = {"up_gbit": 5e-4, "down_gbit": 5e-4, "broker_gbit": 5e-4 * 4 / 3, "round_trip_seconds": 0.08}
-    sizes = {"parameters": real["parameters"], "num_fragments": real["fragments"], "sites": 4}
+    sizes = {"parameters": real[0]["parameters"], "num_fragments": real[0]["fragments"], "sites": 4}
     found = duration(PlanSettings(**sizes, **links, step_seconds=0.1, days=450 / 86_400))
-    assert (found.rounds, found.delay_seconds) == pytest.approx((real["rounds"], real["round_seconds"]), rel=0.2)
+    assert [run["rounds"] for run in real] == pytest.approx(3 * [found.rounds], rel=0.2)
+    assert found.delay_seconds == pytest.approx(fmean(run["round_seconds"] for run in real), rel=0.2)
 
 
 @pytest.mark.parametrize(("cores", "largest", "seconds"), [(1, 0, 48), (6, 0, 12), (16, 0, 7.5), (16, 5 * 10**8, 7.8)])
