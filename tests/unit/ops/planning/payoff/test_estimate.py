@@ -35,7 +35,7 @@ def test_a_long_run_on_near_hosts_pays_and_takes_little_more_than_its_share():
     [(NARROW, "to upload the model", "bandwidth"), (FAR, "its start and end", "round-trip time")],
 )
 def test_a_short_run_on_slow_links_loses_and_the_advice_names_their_fault(link, limit, change):
-    planned = fleet(2000, *[host(0.03, link)] * 4)
+    planned = fleet(400, *[host(0.03, link)] * 4)
     found = estimate(planned)
     assert limit in limit_text(planned, found)
     assert change in best_change(planned, found).text
