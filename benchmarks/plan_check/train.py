@@ -62,7 +62,7 @@ def train(
         time.sleep(max(0.0, end - time.monotonic()))
 
     learner = None if arguments.alone else Learner(model, optimizer)
-    if learner is not None:
+    if arguments.await_workers:
         await_workers(arguments.results, name, arguments.await_workers)
     begun = time.time()
     if arguments.epochs and learner is not None:
