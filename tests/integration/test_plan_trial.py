@@ -166,3 +166,11 @@ def test_the_callbacks_and_several_ranks_are_timed(plan, example, ranks):
     flags, words = (["--ranks=2", "--tokens=1M"], ["fsdp"]) if ranks > 1 else ([], [])
     answer = plan("--sites=2", *flags, "--", sys.executable, ROOT / "examples" / example, *words)["answer"]
     assert 0 < 48 * answer["workers"][0]["tokens_per_step"] < answer["budget"]
+
+
+def test_the_script_of_the_plans_benchmark_passes_the_trial_and_leaves_no_results(plan, tmp_path):
+    script, results = ROOT / "benchmarks/plan_check/train.py", tmp_path / "results"
+    results.mkdir()
+    flags = ["--width=16", "--batch-size=4", "--steps=600", f"--results={results}"]
+    assert plan("--sites=2", "--", sys.executable, script, *flags)["answer"]["budget"] == 600
+    assert not list(results.iterdir())
