@@ -107,6 +107,9 @@ def test_the_plan_agrees_with_the_rounds_and_the_delay_of_real_runs():
     found = duration(PlanSettings(**sizes, **links, step_seconds=0.1, days=450 / 86_400))
     assert [run["rounds"] for run in real] == pytest.approx(3 * [found.rounds], rel=0.2)
     assert found.delay_seconds == pytest.approx(fmean(run["round_seconds"] for run in real), rel=0.2)
+    on_time = [run["round_seconds"] for run in real if run["late_fraction"] < 0.01]  # a busy host delays rounds
+    assert len(on_time) >= 2
+    assert [found.delay_seconds] * len(on_time) == pytest.approx(on_time, rel=0.2)
 
 
 @pytest.mark.parametrize(("cores", "largest", "seconds"), [(1, 0, 48), (6, 0, 12), (16, 0, 7.5), (16, 5 * 10**8, 7.8)])

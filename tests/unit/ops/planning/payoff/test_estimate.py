@@ -31,11 +31,16 @@ def test_a_long_run_on_near_hosts_pays_and_takes_little_more_than_its_share():
 
 
 @pytest.mark.parametrize(
-    ("link", "limit", "change"),
-    [(NARROW, "to upload the model", "bandwidth"), (FAR, "its start and end", "round-trip time")],
+    ("steps", "link", "limit", "change"),
+    [
+        (400, NARROW, "to upload the model", "bandwidth"),
+        (2000, NARROW, "to upload the model", "bandwidth"),
+        (400, FAR, "its start and end", "round-trip time"),
+        (2000, FAR, "mostly for round trips", "round-trip time"),
+    ],
 )
-def test_a_short_run_on_slow_links_loses_and_the_advice_names_their_fault(link, limit, change):
-    planned = fleet(400, *[host(0.03, link)] * 4)
+def test_a_short_run_on_slow_links_loses_and_the_advice_names_their_fault(steps, link, limit, change):
+    planned = fleet(steps, *[host(0.03, link)] * 4)
     found = estimate(planned)
     assert limit in limit_text(planned, found)
     assert change in best_change(planned, found).text
