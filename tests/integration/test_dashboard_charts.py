@@ -154,7 +154,7 @@ def test_the_visible_losses_fill_the_plot_however_high_the_first_ones_were(show)
 
 
 def test_a_week_of_a_fleet_shows_who_was_lost_and_where(show):
-    from selenium.webdriver import ActionChains, Keys
+    from selenium.webdriver import Keys
 
     page = show(week_of_a_fleet())
     page.until(FILLED, lambda shares: min(shares) > 0.85)
@@ -163,8 +163,7 @@ def test_a_week_of_a_fleet_shows_who_was_lost_and_where(show):
     page.find("#loss", "validation recall@20 0.2855")
     assert page.texts("#loss-charts .key") == ["Training", "Training"]
 
-    ActionChains(page.browser).move_to_element(page.find("#loss-charts .annotation-text-g", "✕▲")).perform()
-    page.find("#loss-charts .hovertext", "us-9: lostus-9: joined")
+    assert page.hover("#loss-charts .annotation-text-g", "✕▲") == ["us-9: lostus-9: joined"]
     assert page.run(PLOTS.format("annotations.at(-1)?.hovertext"))[1] == "broker: restarted<br>eu-1: lost"
 
     assert "lost paris-2" in page.find('[data-learner="eu-1"].warn').text

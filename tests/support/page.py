@@ -37,6 +37,10 @@ RECORD_VERDICTS = """window.verdicts = [];
 const verdict = document.querySelector('#verdict'), note = () => verdicts.push(verdict.textContent);
 new MutationObserver(note).observe(verdict, {childList: true, subtree: true, characterData: true});
 note();"""
+CENTRE = """const parts = [...document.querySelectorAll(arguments[0])];
+const box = parts.find((part) => part.textContent.includes(arguments[1]))?.getBoundingClientRect();
+return box && { x: box.x + box.width / 2, y: box.y + box.height / 2 };"""
+LABELS = "return [...document.querySelectorAll('.hovertext')].map((label) => label.textContent)"
 
 
 class Page:
@@ -68,6 +72,16 @@ class Page:
         while True:
             with suppress(StaleElementReferenceException):  # the page has drawn itself again meanwhile
                 return [one.text for one in self.browser.find_elements("css selector", selector) if one.is_displayed()]
+
+    def hover(self, selector, text):
+        """Point at a part of a chart until labels appear, and return them. Each drawing replaces the part."""
+
+        def point():
+            if centre := self.run(CENTRE, selector, text):
+                self.browser.execute_cdp_cmd("Input.dispatchMouseEvent", {"type": "mouseMoved", **centre})
+            return self.run(LABELS)
+
+        return until(point, "a label under the pointer")
 
     def resize(self, width, height):
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 640}
