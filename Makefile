@@ -127,26 +127,26 @@ bench-gpu: $(VENV)/.installed-train ## measure isles on this machine's GPU (BENC
 clean: ## remove .venv and everything that tools leave behind; runs/ stays
 	rm -rf $(VENV) .cache .tools .soak-tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist site *.egg-info
 
+# Only torch and what it needs may come from TORCH_SOURCE.
+INSTALL = $(BIN)/python scripts/check_platform.py announce && $(if $(SOURCE),$(PIP_INSTALL) --no-compile torch &&) \
+  $(BIN)/python -m scripts.install
+
 # Each stamp is newer than what it was made from, so that a second `make setup` does nothing at once.
-# pip would spend most of its time on the bytecode of modules that the demo and the quick tests never import.
 $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles and what training needs into $(VENV)"
-	@$(BIN)/python scripts/check_platform.py announce
-	@$(PIP_INSTALL) --no-compile -e '.[dashboard,relay,train]'
+	@$(INSTALL) -e '.[dashboard,relay,train]'
 	@$(BIN)/python -P scripts/precompile.py
 	@touch $@
 
 $(VENV)/.installed-test: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles and what the quick tests need into $(VENV)"
-	@$(BIN)/python scripts/check_platform.py announce
-	@$(PIP_INSTALL) --no-compile -e '.[test]'
-	@$(BIN)/python -P scripts/precompile.py tests
+	@$(INSTALL) -e '.[test]'
 	@touch $(VENV)/.installed-train $@
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles, what training needs, and the tools into $(VENV)"
-	@$(BIN)/python scripts/check_platform.py announce
-	@$(PIP_INSTALL) -e '.[bitsandbytes,cluster,dashboard,hf,lightning,opacus,plot,relay,tensorboard,train,trl,wandb,websocket,dev]'
+	@$(INSTALL) -e '.[bitsandbytes,cluster,dashboard,hf,lightning,opacus,plot,relay,tensorboard,train,trl,wandb,websocket,dev]'
+	@$(BIN)/python -P scripts/precompile.py
 	@touch $(VENV)/.installed-train $(VENV)/.installed-test $@
 
 ifneq ($(SOURCE),$(LAST_SOURCE))

@@ -1,7 +1,6 @@
 """Write the bytecode of the modules that every run imports, after an installation that has compiled nothing.
 
 Otherwise all processes of the first run would compile them at once. With PYTHONDONTWRITEBYTECODE, every run would.
-The argument `tests` adds the libraries of the quick tests.
 """
 
 import subprocess
@@ -12,16 +11,11 @@ GROUPS = (
     "torch._dynamo, isles.workers.trainer.training.worker",
     "sympy, isles.ops.cli.up, isles.ops.launcher.launch, isles.ops.dashboard.service, isles.outer.service",
 )
-TEST_GROUPS = (
-    f"{GROUPS[0]}, peft, transformers.models.llama.modeling_llama",
-    f"{GROUPS[1]}, pytest, hypothesis, datasets, openpyxl, torch._inductor.compile_fx",
-)
 
 
 def main() -> None:
-    groups = TEST_GROUPS if sys.argv[1:] == ["tests"] else GROUPS
     # A failed import is left to the command that needs the module, which can explain it.
-    commands = ([sys.executable, "-P", "-c", f"import {group}"] for group in groups)
+    commands = ([sys.executable, "-P", "-c", f"import {group}"] for group in GROUPS)
     processes = [subprocess.Popen(command, stderr=subprocess.DEVNULL) for command in commands]
     for process in processes:
         process.wait()

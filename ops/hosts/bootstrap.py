@@ -473,6 +473,13 @@ class Installer:
         command += [f"--requirement={path}", f"--requirement={site / 'options.in'}", *index_flags(pip)]
         self._first_of("installing the project", [command], PACKAGE_REMEDY)
 
+    def install_in_root(self, arguments: Sequence[str]) -> bool:
+        """Run `uv pip install` on the terminal, if the root is an environment that has uv. `make` installs this way."""
+        pip = pip_settings()
+        self._follow_pip(pip, self._root)
+        command = [str(self._uv), "pip", "install", "--python", str(self._root), *arguments, *index_flags(pip)]
+        return subprocess.call(command, env=self._variables) == 0
+
     def _write_editables(self, path: Path, tree: Path) -> "list[str]":
         """Write the user's editable requirements. Return the file's path, unless there are none."""
         texts = [line["text"].replace(PROJECT_VARIABLE, tree.as_uri()) for line in self._lines if is_editable(line)]
@@ -499,6 +506,7 @@ class Installer:
             "UV_INDEX_STRATEGY": "unsafe-best-match" if extra_indexes or "--extra-index-url" in options else "",
             "UV_FIND_LINKS": ",".join(reachable(pip.get("find-links", ""))),
             "UV_INSECURE_HOST": " ".join(trusted),
+            "UV_HTTP_TIMEOUT": (pip.get("timeout") or pip.get("default-timeout", "")).partition(".")[0],
             "UV_PRERELEASE": "allow" if "--pre" in options.split() else "",
             "SSL_CLIENT_CERT": os.path.expanduser(pip.get("client-cert", "")),
         }

@@ -156,19 +156,17 @@ def test_make_stops_before_it_creates_an_environment(make, tmp_path, target):
 
 
 @pytest.mark.parametrize("target", ["demo", "test"])
-def test_make_announces_the_installation_shows_its_progress_and_compiles_nothing(make, target):
-    before, _, flags = make("--dry-run", target).stdout.partition("pip install")
+def test_make_announces_the_installation(make, target):
+    before, _, flags = make("--dry-run", target).stdout.partition("scripts.install")
     assert "check_platform.py announce" in before
-    assert "--only-binary :all:" in flags
-    assert "--no-compile" in flags
-    assert "--quiet" not in flags
+    assert flags.startswith(" -e ")
 
 
 def test_the_precompiled_modules_exist(root, monkeypatch):
     monkeypatch.syspath_prepend(root / "scripts")
-    from precompile import TEST_GROUPS
+    from precompile import GROUPS
 
-    assert all(importlib.util.find_spec(name) for group in TEST_GROUPS for name in group.split(", "))
+    assert all(importlib.util.find_spec(name) for group in GROUPS for name in group.split(", "))
 
 
 def test_a_workflow_installs_the_extras_of_make_setup(make, root):
@@ -184,11 +182,11 @@ def test_the_demo_tells_the_launcher_that_it_is_one(make):
 
 @pytest.fixture
 def install(make, tmp_path, nvidia_smi):
-    """Run `make install` with a Python without ensurepip, whose pip only prints. Return pip's calls and the errors."""
+    """Run `make install` with a Python without ensurepip, whose installers only print. Return calls and errors."""
     (python := tmp_path / "my python").write_text(f"""#!/bin/sh
 case "$*" in
   "-m pip"*mistyped*--no-index*) exit 1 ;;
-  "-m pip"*) [ -z "$NO_PIP" ] && echo "$*" ;;
+  "-m pip"* | "-m scripts.install"*) [ -z "$NO_PIP" ] && echo "$*" ;;
   "-m venv --without-pip"*) mkdir -p .venv/bin && cp "$0" .venv/bin/python ;;
   "-m venv"*) exit 1 ;;
   *precompile.py*) ;;
@@ -200,7 +198,7 @@ esac
     def run(*variables, target="install"):
         done = make(target, f"PYTHON={python}", *variables)
         assert bool(done.returncode) == bool(done.stderr)
-        return re.findall(r"(?m)^-m pip (.*)", done.stdout), done.stderr
+        return re.findall(r"(?m)^-m (?:pip|scripts.install) (.*)", done.stdout), done.stderr
 
     return run
 
@@ -210,7 +208,7 @@ def test_a_python_without_ensurepip_needs_only_pip(install, tmp_path):
     assert not (tmp_path / ".venv").exists()
     (pip, isles), errors = install()
     assert (pip, errors) == ("--python .venv/bin/python install pip", "")
-    assert " -e " in isles
+    assert isles.startswith("-e ")
 
 
 def test_an_old_driver_stops_make_before_the_download_and_its_advice_works(install, nvidia_smi):
@@ -219,7 +217,8 @@ def test_an_old_driver_stops_make_before_the_download_and_its_advice_works(insta
     assert calls == ["--python .venv/bin/python install pip"]
     calls, errors = install(re.search(r"export (TORCH_SOURCE=.*)", errors)[1])
     assert not errors
-    assert "/cpu --no-compile -e " in calls[-1]
+    assert calls[-2].endswith("/cpu --no-compile torch")
+    assert calls[-1].startswith("-e ")
 
 
 def test_a_larger_installation_serves_the_smaller_ones(install, tmp_path):
@@ -238,8 +237,9 @@ def test_only_a_changed_source_that_has_torch_replaces_it(install, tmp_path):
     assert not calls
     assert install() == install("TORCH_SOURCE=my wheels") == ([], "")
     os.utime(tmp_path / ".venv/.installed-train", (1, 1))
-    [upgrade], _ = install()
-    assert "--find-links my wheels --no-compile -e " in upgrade
+    (torch, others), _ = install()
+    assert torch.endswith("--find-links my wheels --no-compile torch")
+    assert others.startswith("-e ")
 
 
 @pytest.mark.parametrize(

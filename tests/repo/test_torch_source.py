@@ -1,4 +1,4 @@
-"""`make` and the image take torch from TORCH_SOURCE, or stop. pip is real, and the wheels are empty."""
+"""`make` and the image take torch from TORCH_SOURCE, or stop. pip and uv are real, and the wheels are empty."""
 
 import os
 import re
@@ -7,22 +7,41 @@ import subprocess
 import sys
 import venv
 import zipfile
+from pathlib import Path
 
 import pytest
 
 pytestmark = pytest.mark.long
 
 
-def index_with(folder, version):
-    """Write an index with one release of torch, whose wheel is in its folder `torch`."""
-    (folder / "torch").mkdir(parents=True)
-    name, info = f"torch-{version}-py3-none-any.whl", f"torch-{version}.dist-info"
-    with zipfile.ZipFile(folder / "torch" / name, "w") as wheel:
-        wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: torch\nVersion: {version}\n")
+def index_with(folder, version, package="torch", requires=""):
+    """Add one release of a package to an index. Its wheel is in the folder with the package's name."""
+    (folder / package).mkdir(parents=True)
+    name, info = f"{package}-{version}-py3-none-any.whl", f"{package}-{version}.dist-info"
+    needs = f"Requires-Dist: {requires}\n" if requires else ""
+    with zipfile.ZipFile(folder / package / name, "w") as wheel:
+        wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {package}\nVersion: {version}\n{needs}")
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{package}.py", "")
         wheel.writestr(f"{info}/RECORD", "")
-    (folder / "torch/index.html").write_text(f'<!DOCTYPE html><a href="{name}">{name}</a>')
+    (folder / package / "index.html").write_text(f'<!DOCTYPE html><a href="{name}">{name}</a>')
     return folder.as_uri()
+
+
+@pytest.fixture
+def packages(root, tmp_path):
+    """Copy what `make` needs into `tmp_path`, and return the folder of packages of its environment, which has pip."""
+    import pip
+
+    shutil.copy(root / "Makefile", tmp_path)
+    for name in ("scripts", "ops"):
+        (tmp_path / name).symlink_to(root / name)
+    for name in ("constraints.txt", "train.txt"):
+        (tmp_path / name).write_text("torch==2")
+    venv.create(tmp_path / ".venv", symlinks=True)
+    folder = tmp_path / f".venv/lib/python3.{sys.version_info.minor}/site-packages"
+    (folder / "pip").symlink_to(pip.__path__[0])
+    return folder
 
 
 @pytest.mark.parametrize("installer", ["make", "image"])
@@ -33,16 +52,9 @@ def index_with(folder, version):
 @pytest.mark.in_ci(
     "2+cu126-True-True-make", "2-False-True-image", "1+cu128-True-False-image", "1+cu128-False-False-make"
 )
-def test_the_first_installation_never_takes_another_build(root, tmp_path, installer, version, is_index, is_installed):
-    import pip
-
-    shutil.copy(root / "Makefile", tmp_path)
-    shutil.copytree(root / "scripts", tmp_path / "scripts")
-    for name in ("constraints.txt", "train.txt"):
-        (tmp_path / name).write_text("torch==2")
-    venv.create(tmp_path / ".venv", symlinks=True)
-    packages = tmp_path / f".venv/lib/python3.{sys.version_info.minor}/site-packages"
-    (packages / "pip").symlink_to(pip.__path__[0])
+def test_the_first_installation_never_takes_another_build(
+    root, tmp_path, packages, installer, version, is_index, is_installed
+):
     other, source = index_with(tmp_path / "other", "2+cu130"), index_with(tmp_path / "my source", version)
     (tmp_path / "pip.conf").write_text(f"[install]\nindex-url={other}\nextra-index-url={other}\nfind-links=other/torch")
     variables = {
@@ -56,3 +68,28 @@ def test_the_first_installation_never_takes_another_build(root, tmp_path, instal
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
     assert [path.stem for path in packages.glob("torch-*")] == [f"torch-{version}"] * is_installed, done.stderr
     assert (done.returncode, "TORCH_SOURCE" in done.stderr) == ((0, False) if is_installed else (2, True))
+
+
+@pytest.mark.parametrize("installer", ["uv", "pip"])
+def test_other_packages_come_from_pips_index_and_leave_torch_as_it_is(tmp_path, packages, installer):
+    """pip installs them if the index has no uv. The default index has another build of torch."""
+    other, source = (
+        index_with(tmp_path / "other", "2+cu130"),
+        index_with(tmp_path / "source", "2+cpu", requires="runtime"),
+    )
+    index_with(tmp_path / "source", "1", "runtime")
+    index_with(tmp_path / "other", "1", "trainer", requires="torch")
+    with (tmp_path / "other/trainer/index.html").open("a") as page:
+        page.write('<a href="trainer-2.tar.gz">trainer-2.tar.gz</a>')  # only wheels count
+    if installer == "uv":
+        index_with(tmp_path / "other", "1", "uv")
+        (tmp_path / ".venv/bin/uv").symlink_to(Path(sys.executable).with_name("uv"))
+    (tmp_path / "pip.conf").write_text(f"[install]\nindex-url={other}\nextra-index-url={other}\nfind-links=")
+    variables = {"PATH": os.environ["PATH"], "PIP_CONFIG_FILE": "pip.conf", "TORCH_SOURCE": source}
+    command = ["make", "--eval", "trainer: switch-torch; $(INSTALL) trainer", "trainer"]
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    installers = {path.parent.stem: path.read_text().strip() for path in packages.glob("[rt]*/INSTALLER")}
+    assert installers == {"torch-2+cpu": "pip", "runtime-1": "pip", "trainer-1": installer}
+    assert re.search(r"trainer(-|==)1", done.stdout + done.stderr)
+    assert not list(packages.glob("__pycache__/*"))

@@ -252,13 +252,14 @@ def test_uv_gets_the_indexes_certificate_and_proxy_of_pip(fake_host, monkeypatch
     (fake_host.home / "ca.pem").write_text("company")
     (fake_host.home / "pip.conf").write_text(
         "[global]\nextra_index_url =\n  https://127.0.0.1:1/a\n  file:///missing\ntrusted-host = 127.0.0.1:2\n"
-        "proxy = 127.0.0.1:3\ncert = /other\n[install]\ncert = ~/ca.pem\n"
+        "proxy = 127.0.0.1:3\ncert = /other\ntimeout = 180.0\n[install]\ncert = ~/ca.pem\n"
     )
     monkeypatch.setenv("PIP_CONFIG_FILE", str(fake_host.home / "pip.conf"))
     install(fake_host)
     found = dict(line.partition("=")[::2] for line in (fake_host.home / "variables").read_text().splitlines())
     names = ("UV_EXTRA_INDEX_URL", "UV_INSECURE_HOST", "HTTPS_PROXY")
     assert [found[name] for name in names] == ["https://127.0.0.1:1/a", "127.0.0.1:2", "http://127.0.0.1:3"]
+    assert found["UV_HTTP_TIMEOUT"] == "180"
     assert Path(found["SSL_CERT_FILE"]).read_text().startswith("company\n")
 
 
