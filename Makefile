@@ -44,6 +44,9 @@ PIP_INSTALL_FROM_SOURCE = PIP_EXTRA_INDEX_URL=" " PIP_FIND_LINKS=" " $(PIP_INSTA
 PYTEST = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest
 # Each file goes to one process, which makes its shared fixtures once, in the order of tests/cpu_seconds.txt.
 PARALLEL := --dist loadfile --no-loadscope-reorder
+# For exactly these marks, tests/support/speed.py collects only the files that have such tests.
+TEST_MARKS := not soak and not long and not costly
+LONG_MARKS := (long or costly) and not soak
 # tests/gpu needs a pytest of its own. TEST_FLAGS may select nothing in one of the two, which then exits with 5.
 NONE_SELECTED = $(if $(TEST_FLAGS),[ $$? = 5 ],false)
 
@@ -66,23 +69,23 @@ demo: $(VENV)/.installed-train ## train the demo model on this machine, and prin
 	@_ISLES_MAKE_DEMO=1 $(BIN)/isles up --run-dir $(RUN_DIR) --dashboard $(UP_FLAGS)
 
 test: install-test ## the quick tests
-	@$(PYTEST) -n auto $(PARALLEL) --durations=10 $(TEST_FLAGS)
+	@$(PYTEST) -n auto $(PARALLEL) --durations=10 -m "$(TEST_MARKS)" $(TEST_FLAGS)
 
 long: setup ## tests that are costly, download, or need the programs of .ci/install-programs
 	@$(MAKE) --keep-going --jobs=2 long-cpu long-gpu
 
-# For exactly these marks, tests/support/speed.py collects only the files that have long tests.
 long-cpu:
-	@$(PYTEST) -n 4 $(PARALLEL) --durations=30 -m "long and not soak" $(TEST_FLAGS) || $(NONE_SELECTED)
+	@$(PYTEST) -n 4 $(PARALLEL) --durations=30 -m "$(LONG_MARKS)" $(TEST_FLAGS) || $(NONE_SELECTED)
 
 # It runs beside long-cpu, so its report is printed in one piece.
 long-gpu:
 	@report=$$($(PYTEST) tests/gpu --durations=10 $(TEST_FLAGS) 2>&1 || $(NONE_SELECTED)); status=$$?; \
 	printf '\n%s\n' "$$report"; exit $$status
 
-test-costs: setup ## run test and long, and record each file's CPU time in tests/cpu_seconds.txt
+test-costs: setup ## run test and long, and record what the tests cost
 	@mkdir -p $(dir $(CPU_REPORT)) && rm -f $(CPU_REPORT)
-	@TEST_CPU_REPORT=$(CPU_REPORT) $(MAKE) --jobs=1 test long TEST_FLAGS=
+	@TEST_CPU_REPORT=$(CPU_REPORT) $(MAKE) --jobs=1 test long TEST_FLAGS= \
+	  TEST_MARKS="not soak and not long" LONG_MARKS="long and not soak"
 	@PYTHONPATH=tests $(BIN)/python -P -m support.cpu_time $(CPU_REPORT)
 	@head -n 2 tests/cpu_seconds.txt; echo "$(CPU_REPORT) has the time of each test."
 

@@ -45,6 +45,7 @@ def pytest_xdist_auto_num_workers():
 def pytest_collection(session):
     gc.disable()  # the libraries and the collected tests live until the exit
     speed.compile_a_share(session.config)
+    speed.import_a_share(session.config)
 
 
 def pytest_ignore_collect(collection_path, config):

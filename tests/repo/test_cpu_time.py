@@ -45,6 +45,22 @@ def test_files_start_by_the_cost_of_the_selected_tests_and_new_files_first(recor
     assert "".join(item.name for item in items) == order
 
 
+def test_the_functions_that_take_most_of_the_time_are_costly_unless_they_are_slow(tmp_path):
+    seconds = {"variants[1]": 20, "variants[2]": 20, "basic": 35, "cheap": 22, "cheapest": 3}
+    lines = [f"0.00 0.00 {wall} quick test_a.py::{name}\n" for name, wall in seconds.items()]
+    (tmp_path / "report").write_text("".join(lines) + "0.00 0.00 900 long test_a.py::server\n")
+    cpu_time.write_costly(tmp_path / "report", tmp_path / "costly")
+    assert cpu_time.data_lines(tmp_path / "costly") == ["test_a.py::basic", "test_a.py::variants"]
+
+    marks = {"variants[3]": [], "basic": ["slow"], "cheap": [], "new": []}
+    items = [
+        SimpleNamespace(nodeid=f"test_a.py::{name}", get_closest_marker=its.count, add_marker=its.append)
+        for name, its in marks.items()
+    ]
+    cpu_time.mark_costly(items, tmp_path / "costly")
+    assert list(marks.values()) == [["costly"], ["slow"], [], []]
+
+
 def test_the_report_counts_a_tests_children(tmp_path, root):
     busy = "import time\nwhile time.process_time() < 0.1: pass"
     (tmp_path / "test_busy.py").write_text(

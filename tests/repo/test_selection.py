@@ -1,13 +1,15 @@
 """`make test` and `make long` leave out only the files that have no test for them."""
 
 import os
+import re
 import subprocess
 import sys
 from types import SimpleNamespace
 
 import pytest
+from _pytest.mark.expression import Expression
 
-from support import speed
+from support import cpu_time, speed
 
 
 def is_left_out(path, selection):
@@ -32,8 +34,22 @@ def test_a_file_is_imported_wherever_it_may_have_a_test(text, in_quick, in_long,
     (path := tmp_path / "test_some.py").write_text(text)
     options = project["tool"]["pytest"]["ini_options"]["addopts"]
     assert is_left_out(path, options[options.index("-m") + 1]) != in_quick
-    assert is_left_out(path, "long and not soak") != in_long
+    assert is_left_out(path, speed.MAKE_TEST) != in_quick
+    assert is_left_out(path, speed.MAKE_LONG) != in_long
     assert not is_left_out(path, "not soak")
+
+
+def test_make_long_imports_every_file_with_a_costly_test(root):
+    paths = {root / cpu_time.file_of(name) for name in cpu_time.data_lines(speed.COSTLY)}
+    assert paths
+    assert not [path for path in paths if path.exists() and is_left_out(path, speed.MAKE_LONG)]
+
+
+@pytest.mark.parametrize("marks", [(), ("slow",), ("costly",), ("long",), ("long", "costly")])
+def test_either_make_test_or_make_long_selects_a_test(root, marks):
+    selections = re.findall(r"(?m)^\w+_MARKS := (.*)", (root / "Makefile").read_text())
+    assert selections == [speed.MAKE_TEST, speed.MAKE_LONG]
+    assert sum(Expression.compile(one).evaluate(marks.__contains__) for one in selections) == 1
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])

@@ -1,4 +1,4 @@
-"""A pytest plugin that records what each test costs, and starts the costly files first.
+"""A pytest plugin that records what each test costs, marks the costliest ones, and starts the costly files first.
 
 Unlike the wall time, CPU time hardly depends on the load.
 
@@ -8,7 +8,7 @@ its first user. Lines that begin with `#` say why the fork server refused a proc
 
     PYTHONPATH=tests python -P -m support.cpu_time FILE
 
-sums such a report by file, and writes `RECORD`, by which the files are ordered. `make test-costs` does both steps.
+sums such a report, and writes `RECORD`, which orders the files, and `COSTLY`. `make test-costs` does both steps.
 """
 
 import os
@@ -18,6 +18,8 @@ from pathlib import Path
 
 import pytest
 
+from support.speed import COSTLY
+
 REPORT = os.environ.get("TEST_CPU_REPORT") and Path(os.environ["TEST_CPU_REPORT"]).resolve()
 if REPORT:
     os.environ["TEST_CPU_REPORT"] = str(REPORT)  # the fork server may start in another folder
@@ -25,11 +27,20 @@ IS_NESTED = "PYTEST_CURRENT_TEST" in os.environ
 """A test has started this pytest, and already counts its time."""
 RECORD = Path(__file__).parents[1] / "cpu_seconds.txt"
 TIERS = ("quick", "long")
-HEADER = "# CPU seconds of each file's tests in `make test` and in `make long`. `make test-costs` writes this file.\n"
+HEADER = "# CPU seconds of each file's tests without and with the mark `long`. `make test-costs` writes this file.\n"
+COSTLY_HEADER = (
+    "# Tests that `make test` leaves to `make long`, unless they are `slow`. `make test-costs` writes this file.\n"
+)
+COSTLY_SHARE = 0.75
+"""The costly tests take this share of the wall time of all tests without the mark `long`."""
 
 
 def file_of(test_id):
     return test_id.partition("::")[0]
+
+
+def function_of(test_id):
+    return test_id.partition("[")[0]
 
 
 def tier_of(item):
@@ -51,6 +62,7 @@ def pytest_runtest_protocol(item):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(items):
+    mark_costly(items)  # before pytest selects by marks
     yield
     start_with_costly_files(items)
 
@@ -77,6 +89,29 @@ def read_record(record=RECORD):
     return {(name, tier): float(cpu) for *costs, name in rows for tier, cpu in zip(TIERS, costs, strict=True)}
 
 
+def write_costly(report, costly=COSTLY):
+    """List the costliest test functions of a report, each with all of its variants."""
+    seconds = Counter()
+    for line in data_lines(report):
+        _, _, wall, tier, test_id = line.split(" ", 4)
+        if tier == "quick":
+            seconds[function_of(test_id)] += float(wall)
+    names, missing = [], COSTLY_SHARE * seconds.total()
+    for name, wall in seconds.most_common():
+        if missing > 0:
+            names.append(name)
+            missing -= wall
+    costly.write_text(COSTLY_HEADER + "".join(f"{name}\n" for name in sorted(names)), encoding="utf-8")
+
+
+def mark_costly(items, costly=COSTLY):
+    """A new or renamed test is not listed, so `make test` runs it."""
+    names = set(data_lines(costly))
+    for item in items:
+        if function_of(item.nodeid) in names and not item.get_closest_marker("slow"):
+            item.add_marker("costly")
+
+
 def start_with_costly_files(items, record=RECORD):
     """Sort files by the cost of their selected tiers, so that no core idles while the last file runs.
 
@@ -90,3 +125,4 @@ def start_with_costly_files(items, record=RECORD):
 
 if __name__ == "__main__":
     write_record(Path(sys.argv[1]))
+    write_costly(Path(sys.argv[1]))

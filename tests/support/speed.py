@@ -1,6 +1,7 @@
 """Hooks and a fixture that shorten a run of many tests: which files are imported, and work that is done only once."""
 
 import gc
+import importlib
 import os
 import re
 import sys
@@ -11,19 +12,27 @@ from pathlib import Path
 import pytest
 from _pytest.assertion import rewrite
 
+ROOT = Path(__file__).parents[2]
+COSTLY = ROOT / "tests" / "costly.txt"
 STARTUP = Path(__file__).with_name("startup")
 LAST_FILE = pytest.StashKey[Path]()
 PROCESSES_MAX = 4
 """Each process repeats the imports and the collection, and takes up to 2 GB."""
-QUICK_SELECTIONS = ("not soak and not long", "not slow and not long and not soak")
-"""The `-m` of `make test` and of `make check`."""
-COSTLY_FILE = re.compile(r"^pytestmark = (\[[\s\w.,]*)?pytest\.mark\.(long|soak)\b", re.MULTILINE)
+MAKE_TEST, MAKE_LONG = "not soak and not long and not costly", "(long or costly) and not soak"
+"""The `-m` of these targets."""
+QUICK_SELECTIONS = (MAKE_TEST, "not soak and not long", "not slow and not long and not soak")
+"""The `-m` of `make test`, of a plain `pytest` and of `make check`."""
+LONG_FILE = re.compile(r"^pytestmark = (\[[\s\w.,]*)?pytest\.mark\.(long|soak)\b", re.MULTILINE)
 """Finds a mark for the whole file, if it comes before any mark with arguments."""
+IMPORT_GROUPS = (
+    "torch._dynamo torch.distributed.tensor",
+    "sympy networkx pandas openpyxl aiohttp.web huggingface_hub.hf_api isles.ops.cli.up isles.brokers.service",
+)
+"""Every process imports all of these. Until they have bytecode, each begins with another group, and compiles that."""
 
 
 def count_processes():
-    """Return one more than there are cores, because many tests wait."""
-    return min(os.process_cpu_count() + 1, PROCESSES_MAX)
+    return min(os.process_cpu_count(), PROCESSES_MAX)
 
 
 def timeout_seconds(item):
@@ -41,13 +50,18 @@ def names_long_mark(path):
     return "mark.long" in path.read_text(encoding="utf-8")
 
 
+@cache
+def files_with_costly_tests():
+    return {ROOT / name.partition("::")[0] for name in COSTLY.read_text(encoding="utf-8").splitlines()}
+
+
 def needs_no_import(path, config):
     """Return whether the file has no selected test. A long file may import packages that `make test` lacks."""
     if not path.match("test_*.py"):
         return False
     if config.option.markexpr in QUICK_SELECTIONS:
-        return bool(COSTLY_FILE.search(path.read_text(encoding="utf-8")))
-    return config.option.markexpr == "long and not soak" and not names_long_mark(path)
+        return bool(LONG_FILE.search(path.read_text(encoding="utf-8")))
+    return config.option.markexpr == MAKE_LONG and not names_long_mark(path) and path not in files_with_costly_tests()
 
 
 def compile_a_share(config):
@@ -63,6 +77,15 @@ def compile_a_share(config):
                 bytecode.parent.mkdir(parents=True, exist_ok=True)
                 stamp, code = rewrite._rewrite_test(path, config)
                 rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, stamp, bytecode)
+
+
+def import_a_share(config):
+    """Let the processes of the first `make test` compile different libraries, instead of the same ones at once."""
+    worker = getattr(config, "workerinput", None)
+    if worker is not None and config.option.markexpr == MAKE_TEST:
+        for group in IMPORT_GROUPS[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
+            for name in group.split():
+                importlib.import_module(name)
 
 
 def check_long_marks(items):
