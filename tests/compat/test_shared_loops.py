@@ -54,6 +54,7 @@ else:
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("loop", ["epochs", "steps"])
+@pytest.mark.in_ci("epochs")
 def test_the_unfinished_epoch_begins_again(tmp_path, monkeypatch, loop):
     release = check_out("602d6dd7", tmp_path / "release")
     (folder := tmp_path / "project").mkdir()

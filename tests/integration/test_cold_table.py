@@ -31,6 +31,7 @@ def cold_norm(model):
 
 
 @pytest.mark.parametrize("has_kills", [False, True])
+@pytest.mark.in_ci("True")
 def test_cold_rows_keep_their_norm_within_a_factor_of_two(has_kills, monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2])
     from benchmarks.convergence.simulator import RoundTime, Simulator

@@ -80,7 +80,7 @@ def test_two_sites_wait_for_each_other_survive_a_kill_and_validate_the_final_mod
         assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_an_epoch_covers_both_sites_and_the_labels_are_the_operators(small_run, tmp_path, start_together):
     start_together(2)
     run, small = small_run, write_table(tmp_path / "eu.csv", {"tool": "saw"})

@@ -102,7 +102,7 @@ def test_qlora_workers_with_unequal_memory_survive_a_kill(small_run, tiny_model,
     assert (config["dtype"], config.get("quantization_config")) == ("bfloat16", None)
 
 
-@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.soak), 2])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_a_worker_that_runs_out_of_memory_splits_further(
     small_run, tiny_model, chat_file, tmp_path, monkeypatch, ranks
 ):

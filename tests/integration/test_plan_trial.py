@@ -73,7 +73,7 @@ def plan(project, capsys):
 @pytest.mark.parametrize(
     ("loop", "budget", "per_step"),
     [
-        (STEPS, 12, 1),
+        pytest.param(STEPS, 12, 1, marks=pytest.mark.soak),
         (EPOCHS, 120, 4),
         (WHOLE, 3_000_000, 100_000),
         pytest.param(OWN_LOOP, 900, 100, marks=pytest.mark.soak),

@@ -194,7 +194,7 @@ def loss_of(data, rate, method, num_learners, total_steps):
     return train(Trial(workload, method, rate, 2), None).loss
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_at_a_low_rate_step_scaling_gives_the_loss_of_one_worker_at_that_rate(monkeypatch):
     from benchmarks.quality.cases import DATA_PARALLEL, ISLES, UNSCALED
     from benchmarks.quality.ceilings import loss_ceiling
@@ -256,6 +256,7 @@ def with_slow_rounds(num_steps, round_time, **sync):
         (60, 0.04, {"min_rounds": 0}, 3, "rda"),
     ],
 )
+@pytest.mark.in_ci("10-4.0-sync1-10-rda", "60-0.04-sync2-10-whitened", "60-0.04-sync3-20-whitened")
 def test_the_rules_see_the_round_time_of_the_virtual_clock(outer_steps, step_seconds, sync, rounds, rule):
     from benchmarks.convergence.simulator import RoundTime
 

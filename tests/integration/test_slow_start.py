@@ -57,6 +57,7 @@ def test_the_first_rounds_have_everyone_and_the_link_sets_the_interval(make_run)
     assert run.duration < 1.02 * 300
 
 
+@pytest.mark.soak
 def test_far_learners_that_join_later_are_no_stragglers(make_run):
     run = make_run(300, 9, joins_at=(0, 30, 30, 30))
     run.run()
@@ -83,9 +84,9 @@ def replace_steadily(run, newcomer):
     run.at(3, replace)
 
 
-@pytest.mark.parametrize("num_steps", [120, *(pytest.param(one, marks=pytest.mark.soak) for one in (80, 200))])
-@pytest.mark.parametrize("disturb", [silence, pytest.param(slow_down, marks=pytest.mark.soak), replace_steadily])
-@pytest.mark.in_ci("silence-120")
+@pytest.mark.soak
+@pytest.mark.parametrize("num_steps", [120, 80, 200])
+@pytest.mark.parametrize("disturb", [silence, slow_down, replace_steadily])
 def test_a_newcomer_costs_the_others_at_most_two_percent(make_run, monkeypatch, disturb, num_steps):
     def train():
         run = make_run(num_steps, 0.1, joins_at=(0, 0, 0, 1))

@@ -334,7 +334,7 @@ def test_each_process_may_be_killed_and_the_run_completes(small_run):
     assert "finished -> training" in small_run.isles(*hint[1:]).stdout
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_path: Path, start_together) -> None:
     start_together(2)
     run_dir = tmp_path / "run"

@@ -40,7 +40,7 @@ def address(tmp_path: Path) -> Iterator[str]:
     assert codes == [0, 0]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_path: Path, start_together) -> None:
     start_together(2)
     program = [sys.executable, str(root / "examples" / "own_loop.py")]

@@ -60,6 +60,7 @@ class Script:
 
 
 @pytest.mark.parametrize(("kind", "interval"), [("module", 1), ("dict", 1), ("module", 10)])
+@pytest.mark.in_ci("dict-1", "module-10")
 def test_the_average_forgets_its_start_by_the_runs_steps(loop_cluster, kind, interval):
     turns = [Script(loop_cluster, name, kind, sync=loop_cluster.sync, starts_at_zero=True) for name in "ab"]
     loops = [iter(one.learner.steps(400)) for one in turns]
@@ -147,6 +148,7 @@ def test_an_undeclared_average_is_refused_after_its_first_updates_without_peers(
 
 
 @pytest.mark.parametrize("use", ["average", "snapshot", "teacher", "twin"])
+@pytest.mark.in_ci("average", "twin")
 def test_only_a_copy_that_moves_like_an_average_must_be_declared(loop_cluster, use):
     script, peer = (Script(loop_cluster, name, "undeclared", sync=loop_cluster.sync) for name in "ab")
     steps = script.learner.steps(1000)

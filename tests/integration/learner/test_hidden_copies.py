@@ -90,5 +90,6 @@ def test_copies_that_cannot_be_found_are_refused(cluster, period):
     ],
     ids=["SGD", "momentum", "Adam", "RMSprop", "Lookahead"],
 )
+@pytest.mark.in_ci("Adam", "Lookahead")
 def test_large_steps_are_not_mistaken_for_that(cluster, make):
     train(cluster, make, 12, is_idle=False)

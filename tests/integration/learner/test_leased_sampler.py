@@ -91,9 +91,7 @@ def train_with_scaler(toy, bad_steps, *, is_fused, accumulation=1, init_scale=65
         (range(121), {"accumulation": 8}),  # 16 skips
     ],
 )
-@pytest.mark.in_ci(
-    "bad_steps0-options0-True", "bad_steps1-options1-False", "bad_steps2-options2-True", "bad_steps3-options3-False"
-)
+@pytest.mark.in_ci("bad_steps0-options0-True", "bad_steps3-options3-False")
 def test_the_ordinary_skips_of_a_grad_scaler_keep_their_tokens(make_cluster, is_fused, bad_steps, options):
     with make_cluster().make() as toy:
         train_with_scaler(toy, bad_steps, is_fused=is_fused, **options)
@@ -172,7 +170,7 @@ def train_beside_a_slow_peer(cluster, size, epochs, batch_size, **options):
 
 
 @pytest.mark.parametrize(("epochs", "num_workers"), [(1, 0), (1, 1), (3, 0)])
-@pytest.mark.in_ci("1-1", "3-0")
+@pytest.mark.in_ci("1-1")
 def test_learners_of_different_speeds_train_each_example_once_per_epoch(make_cluster, epochs, num_workers):
     counts = train_beside_a_slow_peer(make_cluster(), 40, epochs, 1, num_workers=num_workers)
     assert counts == dict.fromkeys(range(40), epochs)

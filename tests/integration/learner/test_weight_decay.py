@@ -55,6 +55,7 @@ def test_three_learners_decay_a_weight_once(cluster):
     assert train(cluster, 3) == (pytest.approx(1, abs=0.1), True)
 
 
+@pytest.mark.soak
 def test_the_decay_of_a_scripts_own_optimizer_is_thinned(cluster):
     """All agree on `cold`, so the outer lengthens it less than expected. Multiplied, a third would be left."""
 
@@ -106,6 +107,7 @@ def test_a_callback_reports_the_decay_of_its_scripts_rates(cluster, tmp_path, mo
     assert sum(decay[0] for decay in reports) == pytest.approx(0.01 * sum(script.rates), rel=1e-3)
 
 
+@pytest.mark.soak
 def test_the_other_rows_of_a_tensor_with_a_restored_one_have_their_decay_thinned(cluster):
     def restoring(parameters, **settings):
         parameters = list(parameters)
@@ -119,6 +121,7 @@ def test_the_other_rows_of_a_tensor_with_a_restored_one_have_their_decay_thinned
     assert cold[0].eq(1).all()
 
 
+@pytest.mark.soak
 def test_a_row_of_padding_leaves_the_decay_reported(cluster):
     def padded(parameters, **settings):
         parameters = list(parameters)

@@ -371,6 +371,7 @@ def test_a_scheduler_of_timm_keeps_its_unit_when_the_last_epoch_repeats_lost_ste
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["whole", "shared"])
 @pytest.mark.parametrize("kind", ["next epoch", "this epoch", "update"])
+@pytest.mark.in_ci("next epoch-whole", "this epoch-shared", "update-whole")
 def test_a_scheduler_of_timm_has_the_rates_of_one_machine_also_after_a_restart(loop_cluster, kind, is_shared):
     def run(script, stop=8):
         scheduler, rates = script.scheduler or TimmLike(script.optimizer, is_by_epoch=True), []

@@ -88,7 +88,7 @@ distributed.destroy_process_group()
     ("loop", "parallel", "workers"),
     [
         pytest.param("epochs", "ddp", 1, marks=pytest.mark.long),
-        pytest.param("whole", "ddp", 1, marks=pytest.mark.long),
+        pytest.param("whole", "ddp", 1, marks=pytest.mark.soak),
         pytest.param("steps", "fsdp", 1, marks=pytest.mark.soak),
         pytest.param("epochs", "fsdp", 2, marks=pytest.mark.soak),
     ],

@@ -84,6 +84,17 @@ class Worker:
 
 @pytest.mark.parametrize("is_update_last", [False, True], ids=["before the step", "after the step"])
 @pytest.mark.parametrize("recipe", RECIPES)
+@pytest.mark.in_ci(
+    "exponential-before the step",
+    "every tenth-after the step",
+    "exponential, late-before the step",
+    "warm-up-after the step",
+    "equal-before the step",
+    "equal, late-after the step",
+    "equal, every tenth-before the step",
+    "exponential by epoch-after the step",
+    "equal by epoch-before the step",
+)
 def test_the_horizon_is_that_of_one_machine(recipe, is_update_last):
     lag = Worker(recipe).train(is_update_last=is_update_last)
     assert lag == pytest.approx(Worker(recipe, is_alone=True).train(), rel=0.12)

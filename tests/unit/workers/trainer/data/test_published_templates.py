@@ -12,6 +12,8 @@ pytestmark = pytest.mark.long
 
 FOLDER = Path(find_spec("trl").origin).parent / "chat_templates"
 TEMPLATES = sorted(path for path in FOLDER.glob("*.jinja") if not path.stem.endswith("_training"))
+IN_CI = {re.match(r"[^\d_]*\d?", path.stem)[0]: path.stem for path in reversed(TEMPLATES)}.values()
+"""The first template of each generation of a family, such as qwen3."""
 
 # TRL ships no tokenizers, so whatever looks like a control token in a template becomes one.
 CONTROL_TOKEN = re.compile(r"<[|\uff5c][^<>\s'\"]+>|<[^<>\s'\"]+\|>|</?(?:think|tool_call|\w+_of_\w+)>|\[/?[A-Z_]+\]")
@@ -134,6 +136,7 @@ def test_the_catalogue_is_found():
 
 
 @pytest.mark.parametrize("path", TEMPLATES, ids=lambda path: path.stem)
+@pytest.mark.in_ci(*IN_CI)
 def test_replies_are_trained_as_generated_up_to_a_stop_token(path, tokenizer, write, load):
     tokenizer.chat_template = path.read_text(encoding="utf-8")
     roles = "<|system|><|user|><|assistant|>"  # some templates build these from the role's name

@@ -23,7 +23,7 @@ def repeated(num_rows, num_copies, *, is_shuffled=True):
         repeated(1000, 2),
         repeated(1000, 1) + [0] * 1000,
         pytest.param(repeated(32, 1000, is_shuffled=False), marks=pytest.mark.soak),
-        repeated(600, 50),
+        pytest.param(repeated(600, 50), marks=pytest.mark.soak),
     ],
     ids=["shuffled", "sorted", "twice", "boilerplate", "long runs", "as many as the sample has"],
 )

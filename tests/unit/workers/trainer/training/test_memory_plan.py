@@ -122,7 +122,7 @@ def test_the_plan_for_a_gpu_answers_first_and_adds_the_sites_on_request(tiny_mod
     assert ("egress" in output.lower()) == bool(flags)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_run_that_cannot_fit_is_refused_with_flags_that_fit(llama_8b, capsys):
     assert run(["plan", "--model", llama_8b, "--gpu-memory=12GiB", "--json"]) == 1
     assert (
