@@ -130,9 +130,9 @@ bench-gpu: $(VENV)/.installed-train ## measure isles on this machine's GPU (BENC
 clean: ## remove .venv and everything that tools leave behind; runs/ stays
 	rm -rf $(VENV) .cache .tools .soak-tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist site *.egg-info
 
-# Only torch and what it needs may come from TORCH_SOURCE.
+# A command that takes the arguments of `pip install`. uv keeps the torch that pip has taken from TORCH_SOURCE.
 INSTALL = $(BIN)/python scripts/check_platform.py announce && $(if $(SOURCE),$(PIP_INSTALL) --no-compile torch &&) \
-  $(BIN)/python -m scripts.install
+  install() { $(BIN)/python -m scripts.install "$$@" || $(PIP_INSTALL) --no-compile "$$@"; } && install
 
 # Each stamp is newer than what it was made from, so that a second `make setup` does nothing at once.
 $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python

@@ -654,11 +654,13 @@ def reachable(places: str) -> "list[str]":
 def pip_settings() -> "dict[str, str]":
     """Return the settings of `pip install`, from its files and variables. The host need not have pip."""
     folders = (os.environ.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(":")
-    names = [*(f"{folder}/pip/pip.conf" for folder in folders), "/etc/pip.conf", "~/.pip/pip.conf"]
-    names += [f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/pip/pip.conf", f"{sys.prefix}/pip.conf"]
-    names.append(os.environ.get("PIP_CONFIG_FILE", ""))
+    on_mac, chosen = "/Library/Application Support/pip/pip.conf", os.environ.get("PIP_CONFIG_FILE", "")
+    names = [*(f"{folder}/pip/pip.conf" for folder in folders), "/etc/pip.conf", on_mac]
+    if not os.path.exists(chosen):  # it replaces the user's files
+        names += ["~/.pip/pip.conf", f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/pip/pip.conf", f"~{on_mac}"]
+    names += [f"{sys.prefix}/pip.conf", chosen]
     sections: "dict[str, dict[str, str]]" = {"global": {}, "install": {}}  # noqa: UP037
-    for name in names if names[-1] != os.devnull else ():
+    for name in names if chosen != os.devnull else ():
         config = configparser.RawConfigParser(strict=False)
         with contextlib.suppress(configparser.Error, UnicodeError):
             config.read(os.path.expanduser(name), encoding="utf-8-sig")

@@ -156,10 +156,12 @@ def test_make_stops_before_it_creates_an_environment(make, tmp_path, target):
 
 
 @pytest.mark.parametrize("target", ["demo", "test"])
-def test_make_announces_the_installation(make, target):
-    before, _, flags = make("--dry-run", target).stdout.partition("scripts.install")
-    assert "check_platform.py announce" in before
-    assert flags.startswith(" -e ")
+def test_make_announces_the_installation_shows_its_progress_and_compiles_nothing(make, target):
+    before, _, flags = make("--dry-run", target).stdout.partition("pip install")
+    assert before.index("check_platform.py announce") < before.index("scripts.install")
+    assert "--only-binary :all:" in flags
+    assert "--no-compile" in flags
+    assert "--quiet" not in flags
 
 
 def test_the_precompiled_modules_exist(root, monkeypatch):

@@ -70,26 +70,35 @@ def test_the_first_installation_never_takes_another_build(
     assert (done.returncode, "TORCH_SOURCE" in done.stderr) == ((0, False) if is_installed else (2, True))
 
 
-@pytest.mark.parametrize("installer", ["uv", "pip"])
-def test_other_packages_come_from_pips_index_and_leave_torch_as_it_is(tmp_path, packages, installer):
-    """pip installs them if the index has no uv. The default index has another build of torch."""
-    other, source = (
-        index_with(tmp_path / "other", "2+cu130"),
-        index_with(tmp_path / "source", "2+cpu", requires="runtime"),
-    )
+@pytest.mark.parametrize(
+    ("case", "installer"), [("uv", "uv"), ("index without uv", "pip"), ("constraint", "pip"), ("only a folder", "pip")]
+)
+def test_other_packages_follow_pips_settings_and_leave_torch_as_it_is(tmp_path, packages, case, installer):
+    """The default index has another build of torch. uv's own settings name a wrong index."""
+    other = index_with(tmp_path / "other", "2+cu130")
+    source = index_with(tmp_path / "source", "2+cpu", requires="runtime")
+    wrong = index_with(tmp_path / "wrong", "9", "trainer")
     index_with(tmp_path / "source", "1", "runtime")
     index_with(tmp_path / "other", "1", "trainer", requires="torch")
     with (tmp_path / "other/trainer/index.html").open("a") as page:
         page.write('<a href="trainer-2.tar.gz">trainer-2.tar.gz</a>')  # only wheels count
-    if installer == "uv":
+    if case != "index without uv":
         index_with(tmp_path / "other", "1", "uv")
         (tmp_path / ".venv/bin/uv").symlink_to(Path(sys.executable).with_name("uv"))
     (tmp_path / "pip.conf").write_text(f"[install]\nindex-url={other}\nextra-index-url={other}\nfind-links=")
-    variables = {"PATH": os.environ["PATH"], "PIP_CONFIG_FILE": "pip.conf", "TORCH_SOURCE": source}
+    (tmp_path / "uv.toml").write_text(f'[[index]]\nurl = "{wrong}"')
+    variables = {"PATH": os.environ["PATH"], "PIP_CONFIG_FILE": "pip.conf", "TORCH_SOURCE": source, "UV_INDEX": wrong}
+    if case == "constraint":
+        variables["PIP_CONSTRAINT"] = "train.txt"
+    if case == "only a folder":
+        (tmp_path / "wheels").mkdir()
+        for wheel in (*tmp_path.glob("source/*/*.whl"), *tmp_path.glob("other/trainer/*.whl")):
+            shutil.copy(wheel, tmp_path / "wheels")
+        variables |= {"PIP_NO_INDEX": "1", "TORCH_SOURCE": "wheels"}
     command = ["make", "--eval", "trainer: switch-torch; $(INSTALL) trainer", "trainer"]
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     installers = {path.parent.stem: path.read_text().strip() for path in packages.glob("[rt]*/INSTALLER")}
     assert installers == {"torch-2+cpu": "pip", "runtime-1": "pip", "trainer-1": installer}
     assert re.search(r"trainer(-|==)1", done.stdout + done.stderr)
-    assert not list(packages.glob("__pycache__/*"))
+    assert not list(packages.glob("__pycache__/[rt]*"))

@@ -246,6 +246,17 @@ def test_the_indexes_in_a_requirements_file_also_reach_the_installation(fake_hos
     assert (f"--requirement={path}" in calls(fake_host)[-1], path.read_text()) == (True, "--index-url file:///own")
 
 
+@pytest.mark.parametrize("folder", [".pip", ".config/pip", "Library/Application Support/pip"])
+def test_the_users_file_of_pip_counts_unless_another_is_chosen(tmp_path, monkeypatch, folder):
+    (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / folder / "pip.conf").write_text("[global]\nkeyring-provider = import\n")
+    (tmp_path / "chosen.conf").touch()
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path)})
+    assert bootstrap.pip_settings()["keyring-provider"] == "import"
+    os.environ["PIP_CONFIG_FILE"] = str(tmp_path / "chosen.conf")
+    assert "keyring-provider" not in bootstrap.pip_settings()
+
+
 def test_uv_gets_the_indexes_certificate_and_proxy_of_pip(fake_host, monkeypatch):
     for name in [name for name in os.environ if name.startswith(("PIP_", "UV_"))]:
         monkeypatch.delenv(name)
