@@ -46,7 +46,7 @@ def test_files_start_by_the_cost_of_the_selected_tests_and_new_files_first(recor
 
 
 def test_the_functions_that_take_most_of_the_time_are_costly_unless_they_are_slow(tmp_path):
-    seconds = {"variants[1]": 20, "variants[2]": 20, "basic": 35, "cheap": 22, "cheapest": 3}
+    seconds = {"variants[1]": 20, "variants[2]": 20, "basic": 42, "cheap": 15, "cheapest": 3}
     lines = [f"0.00 0.00 {wall} quick test_a.py::{name}\n" for name, wall in seconds.items()]
     (tmp_path / "report").write_text("".join(lines) + "0.00 0.00 900 long test_a.py::server\n")
     cpu_time.write_costly(tmp_path / "report", tmp_path / "costly")

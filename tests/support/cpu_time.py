@@ -31,7 +31,7 @@ HEADER = "# CPU seconds of each file's tests without and with the mark `long`. `
 COSTLY_HEADER = (
     "# Tests that `make test` leaves to `make long`, unless they are `slow`. `make test-costs` writes this file.\n"
 )
-COSTLY_SHARE = 0.75
+COSTLY_SHARE = 0.8
 """The costly tests take this share of the wall time of all tests without the mark `long`."""
 
 
