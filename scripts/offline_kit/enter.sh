@@ -7,5 +7,7 @@ python3 -c 'import site; print(*site.getsitepackages(), "import isles_stand_ins"
 cp "$kit/isles_stand_ins.py" "$packages"
 . "$work/.venv/bin/activate"
 python -m pip install --quiet --no-index --no-deps --ignore-installed --ignore-requires-python "$kit"/wheels/*.whl
+# The machine may have an older pytest, and pytest-benchmark, whose warning under `-n` would be an error.
+export PYTEST_ADDOPTS="-o minversion=9 -p no:benchmark"
 tar --extract --file="$kit/source.tar.gz" --directory="$work"
 cd "$work"
