@@ -13,7 +13,7 @@ ALLOW_LIST: Final = "allow_list"
 """Key of the value that holds the allow-list of a shared store."""
 RUN_RECORD: Final = "run_record"
 FORMAT_KEY: Final = "format"
-FORMAT: Final = 16
+FORMAT: Final = 17
 """The store format. Use a new number whenever an earlier release would drop or misread what this one stores."""
 OLDEST_FORMAT: Final = 5
 """All formats since have the same tables. `brokers.core.migration` brings their content up to date."""

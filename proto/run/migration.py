@@ -3,9 +3,12 @@
 from typing import Any, Final
 
 from isles.proto.run.features import AUTO_OUTER_STEP, RUN_FEATURES
+from isles.proto.run.strictness import CHECKS_0_14, CHECKS_0_15
 
 RENAMED_SYNC: Final = {"books": "accounting", "has_cues": "sync_requests", "horizon_versions": "max_staleness"}
 """Name of a sync setting up to 0.12.0 -> its name today."""
+STRICTNESS_FLAGS: Final = {"has_strict_checks": CHECKS_0_14, "has_stricter_checks": CHECKS_0_15}
+"""Flag of a record up to 0.15.0 -> the `strictness` that it stands for."""
 
 
 def migrate(record: Any) -> Any:
@@ -19,6 +22,8 @@ def migrate(record: Any) -> Any:
     if not isinstance(record, dict):
         return record
     migrated = dict(record)
+    if levels := [level for flag, level in STRICTNESS_FLAGS.items() if migrated.pop(flag, False)]:
+        migrated["strictness"] = max(levels)
     if "sync" in record:
         migrated["sync"] = _renamed(record["sync"])
     if isinstance(record.get("past_sync"), list):

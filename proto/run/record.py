@@ -561,10 +561,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """Identifies the frozen tensors in any floating-point type. Without it, they must be bit-equal."""
     token_unit: TokenUnit = "tokens"
     """The unit of the budget and of all other counts of tokens: `tokens`, `examples` or `steps`."""
-    has_strict_checks: bool = False
-    """Whether the refusals that release 0.14 added apply. An earlier run must resume without them."""
-    has_stricter_checks: bool = False
-    """The same for those of release 0.15."""
+    strictness: Annotated[int, Field(ge=0)] = 0
+    """Which releases' refusals apply: see `isles.proto.run.strictness`."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.proto.errors import ConfigError
+from isles.proto.run.strictness import CHECKS_0_14
 from isles.proto.runtime.file_locks import try_lock
 from isles.workers.learner.engine import Engine
 from isles.workers.learner.environment import worker_settings
@@ -26,7 +27,7 @@ def claim_folders(engine: Engine, folders: Sequence[str]) -> None:
     """Hold the first rank's folders while it trains. Raises ConfigError if another worker has one. Collective."""
     name, refusal = engine.view.name, ""
     paths = [Path(one) for one in dict.fromkeys(folders) if "://" not in one]
-    for folder in paths if engine.is_leader and engine.record.has_strict_checks else ():
+    for folder in paths if engine.is_leader and engine.record.strictness >= CHECKS_0_14 else ():
         if folder.name != name and not _claim(engine, folder):
             refusal = (
                 f"Another worker of this run saves its checkpoints in {folder}, and worker {name} would overwrite "

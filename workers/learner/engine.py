@@ -16,6 +16,7 @@ from isles.proto.messages import AskSteps, ShardGroup
 from isles.proto.run.features import AUTO_OUTER_STEP, STEP_SCALING
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord
+from isles.proto.run.strictness import CHECKS_0_14
 from isles.proto.runtime.advice import advised
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.loader_signals import protect_loader_workers
@@ -344,7 +345,7 @@ class Engine:
             lambda: (record.budget.tokens or math.inf) * view.num_steps / view.tokens if view.tokens else 0,
             unreported=view.unreported_decay,
             has_copies=view.has_parameter_copies,
-            may_refuse=record.has_strict_checks,
+            may_refuse=record.strictness >= CHECKS_0_14,
         )
 
     def _start_hooks(self) -> None:

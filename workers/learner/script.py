@@ -5,6 +5,7 @@ from functools import partial
 
 import torch
 
+from isles.proto.run.strictness import CHECKS_0_14, CHECKS_0_15
 from isles.workers.learner.checks.own_counts import FallingRate, IgnoredEnd
 from isles.workers.learner.checks.patience import patience_refusal
 from isles.workers.learner.checks.schedulers import SchedulerCheck
@@ -46,9 +47,9 @@ class ScriptDriver:
             if options.privacy is None:  # whose guard keeps the generators secret
                 self._reseed()
             self._start_rates()
-            self.schedulers.refuses_idle = engine.record.has_stricter_checks
+            self.schedulers.refuses_idle = engine.record.strictness >= CHECKS_0_15
             options.checks.add(self.schedulers)
-            if not has_passes and engine.record.has_strict_checks:
+            if not has_passes and engine.record.strictness >= CHECKS_0_14:
                 self._watch_counts()
             if engine.is_leader:
                 engine.parts.validation.is_for_all = self.schedulers.has_plateau()
@@ -70,7 +71,7 @@ class ScriptDriver:
     def _watch_counts(self) -> None:
         engine, options = self.engine, self.engine.options
         self._is_checking_length = True
-        if not engine.record.has_stricter_checks:
+        if engine.record.strictness < CHECKS_0_15:
             return
         options.checks.add(IgnoredEnd(lambda: engine.view, options.clock, lambda: bool(engine.signals.received)))
         if self.rates.is_hand_set:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from isles.proto.run.strictness import CHECKS_0_15
 from isles.workers.learner.averages.horizon import AverageHorizon
 from isles.workers.learner.averages.tensors import AverageTensors
 from isles.workers.learner.checks.undeclared_average import UndeclaredAverage
@@ -15,7 +16,7 @@ def prepare_averages(engine: Engine) -> Callable[[], None]:
         check = UndeclaredAverage(options.model, options.optimizers)
 
         def watch() -> None:
-            if engine.record.has_stricter_checks:
+            if engine.record.strictness >= CHECKS_0_15:
                 options.checks.add(check)
                 engine.after_sync.append(check.after_sync)
 

@@ -96,7 +96,7 @@ def test_private_sites_keep_their_splits(make_cluster):
 
 def test_a_run_of_an_earlier_release_resumes_with_its_splits(make_cluster, monkeypatch):
     record = NewRun.record
-    monkeypatch.setattr(NewRun, "record", lambda *given: record(*given).model_copy(update={"has_strict_checks": False}))
+    monkeypatch.setattr(NewRun, "record", lambda *given: record(*given).model_copy(update={"strictness": 0}))
     assert train(make_cluster(), unseeded_split) == ALL_STEPS
 
 

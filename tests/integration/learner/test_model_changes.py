@@ -241,7 +241,7 @@ def test_a_declared_cache_may_appear_and_grow_also_after_a_restart(cluster, tmp_
 
 def test_a_run_of_an_earlier_release_may_keep_its_cache(cluster, monkeypatch):
     record = NewRun.record
-    monkeypatch.setattr(NewRun, "record", lambda *both: record(*both).model_copy(update={"has_strict_checks": False}))
+    monkeypatch.setattr(NewRun, "record", lambda *both: record(*both).model_copy(update={"strictness": 0}))
     with with_late_buffer(cluster, None, LATE_VALUES["filled once"]) as toy:
         toy.train(audit.FIRST_STEP)
         toy.learner.drain(0)

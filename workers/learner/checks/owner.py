@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from isles.proto.errors import ManifestError, ScriptError
 from isles.proto.messages import Draws
 from isles.proto.run.record import RunRecord
+from isles.proto.run.strictness import CHECKS_0_14, CHECKS_0_15
 from isles.workers.learner.checks.audit import StateAudit
 from isles.workers.learner.checks.batch_watch import BatchWatch
 from isles.workers.learner.checks.check import Check
@@ -70,16 +71,18 @@ class Checks:
             is_private: Whether the data is private. A checksum of its batches would confirm a guess of the examples.
         """
         self._loads = LoadWatch(tensors, self._optimizers)
-        self._audit = StateAudit(tensors, self._optimizers, self._local_tensors, is_strict=record.has_strict_checks)
+        self._audit = StateAudit(
+            tensors, self._optimizers, self._local_tensors, is_strict=record.strictness >= CHECKS_0_14
+        )
         self.add(self._loads, self._audit, OptimizerWatch(tensors, self._optimizers), self.overflow)
-        if record.has_stricter_checks and record.task not in BUILT_IN_TASKS:
+        if record.strictness >= CHECKS_0_15 and record.task not in BUILT_IN_TASKS:
             self._undone = UndoneVersions(self._optimizers)
             self.add(self._undone)
         if not is_private:
             self.add(self._batches)
-        if record.has_strict_checks and not (is_private or record.task):
+        if record.strictness >= CHECKS_0_14 and not (is_private or record.task):
             self.add(self._loader)
-        if record.has_strict_checks and (line := find_line(ordering_lines, record.task)):
+        if record.strictness >= CHECKS_0_14 and (line := find_line(ordering_lines, record.task)):
             self.ordered_set, self._set_order = line, set_order()
 
     @property

@@ -13,6 +13,7 @@ from isles.proto.errors import ManifestMismatchError, shown
 from isles.proto.observability.logs import Logger
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import LABELS_CHARACTERS_MAX, RunRecord
+from isles.proto.run.strictness import CHECKS_0_15
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.task_names import BUILT_IN_TASKS
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
@@ -49,7 +50,7 @@ def check_labels(record: RunRecord, own: str, log: Logger, *, resumes: bool) -> 
         listed = _listed((own or record.labels).split("\n"))
         remedy = "Give every site's model an id2label" + (", and begin a new run." if own else " in this order.")
         text = f"{named} has the labels {listed}, but {unnamed} names none, so their numbers may differ. {remedy}"
-        if record.has_stricter_checks and not resumes:
+        if record.strictness >= CHECKS_0_15 and not resumes:
             raise ManifestMismatchError(text)
         log.warning("labels.unchecked", text=text)
 

@@ -8,6 +8,7 @@ from isles.proto.rules.sizing import choose_num_fragments, split_model
 from isles.proto.run.features import ABSOLUTE_BUFFERS, AUTO_INTERVAL, PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings, TokenUnit
+from isles.proto.run.strictness import NEWEST_CHECKS
 from isles.workers.learner.task_names import BUILT_IN_TASKS
 lazy from isles.workers.learner.tensors.inspection import ModelTensors
 lazy from isles.workers.learner.tensors.sketches import frozen_sketches
@@ -82,7 +83,6 @@ class NewRun:
             frozen_sketches=self.frozen_sketches,
             token_unit=self.token_unit,
             has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
-            has_strict_checks=True,
-            has_stricter_checks=True,
+            strictness=NEWEST_CHECKS,
             features=used,
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))

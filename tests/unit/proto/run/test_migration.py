@@ -21,6 +21,21 @@ STORED = {
 }
 
 
+@pytest.mark.parametrize(
+    ("flags", "level"),
+    [
+        ({}, 0),
+        ({"has_strict_checks": False, "has_stricter_checks": False}, 0),
+        ({"has_strict_checks": True}, 1),
+        ({"has_strict_checks": True, "has_stricter_checks": True}, 2),
+        ({"strictness": 3}, 3),
+    ],
+)
+def test_a_run_keeps_the_refusals_of_the_release_that_began_it(flags, level):
+    record = parse_stored_record(json.dumps(STORED | flags))
+    assert record.strictness == parse_stored_record(record.model_dump_json()).strictness == level
+
+
 def test_renamed_settings_keep_their_values_in_every_settings_epoch():
     record = parse_stored_record(json.dumps(STORED))
     found = [(sync.accounting, sync.sync_requests, sync.max_staleness) for sync in record.every_sync]
