@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
+from isles.proto.run.strictness import CHECKS_0_15
 from isles.workers.learner.checks.paired_loader import PairedLoader
 from isles.workers.learner.data.answers import counted_as_waiting
 from isles.workers.learner.data.data_comparison import DataComparison
@@ -161,7 +162,7 @@ def divide(engine: Engine, first: ScriptLoader) -> dict[ScriptLoader, BatchReade
         return {}
     readers = {one: BatchReader(engine, one, number) for number, one in enumerate(first.group)}
     engine.options.checks.allow_equal_batches()
-    if engine.record.has_stricter_checks:
+    if engine.record.strictness >= CHECKS_0_15:
         engine.options.checks.add(PairedLoader([one.base for one in first.group]))
     if first.reads_rows_once:
         comparison = DataComparison(engine, first.base)

@@ -9,6 +9,7 @@ from typing import Any, Final
 import torch
 
 from isles.proto.errors import ScriptError, UsageError
+from isles.proto.run.strictness import CHECKS_0_15
 from isles.workers.learner.checks.own_index import drawing_loop_refusal, own_index_refusal
 from isles.workers.learner.loop.batch_reader import divide
 from isles.workers.learner.loop.epoch_rows import Batch, DividedRows, OwnRows
@@ -58,7 +59,7 @@ class EpochLoop(RunLoop):
             readers = divide(engine, loader) if engine.has_shared_data and not engine.view.is_finished else {}
         if readers:
             if self._watch is not None:
-                self._watch.has_divided_epochs = engine.record.has_stricter_checks
+                self._watch.has_divided_epochs = engine.record.strictness >= CHECKS_0_15
             examples = engine.record.stretch_tokens or examples
             self.length = replace(self.length, work=examples)
             num_slots = int(engine.record.task_settings.get(SLOTS) or self._num_batches)
