@@ -10,7 +10,7 @@ Golden byte vectors in `tests/conformance` pin all of this. Tags are never reuse
 
     client -> broker, control     HELLO INIT PROGRESS OFFER UPLOAD ASK_VERSION ASK_HEADS LEASE LIST SETTLE COMMIT
                                   CHECKPOINT ASK_HISTORY SHARDS ASK_STEPS REPORT ASK_STATUS LEAVE PARDON RAISE_BUDGET
-                                  LOWER_BUDGET CHANGE_RATE FINISH CLAIM_BEST RELAY_BEAT OTHER_RELEASE
+                                  LOWER_BUDGET CHANGE_RATE FINISH CLAIM_BEST CONSTRAIN RELAY_BEAT OTHER_RELEASE
     broker -> client, control     WELCOME INITIALISED ALIVE GRANT ACCEPTED STORED EXPIRED MERGED REJECTED FENCED
                                   RETRY_AFTER VERSION HEADS LEASED LISTING SETTLED COMMITTED STALE HISTORY
                                   SHARDS_LEASED STEPS_GRANTED OUTSCORED DONE STATUS RELAY_ALIVE NEW_VERSION HINT ERROR
@@ -421,12 +421,18 @@ class VersionInfo(Part):
     """Set by a rollback: the version whose state this checkpoint repeats. It has no update and no merge record."""
     discarded: Annotated[tuple[ContributionId, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
     """The contributions that were pending at that rollback."""
+    constrained_by: NameOrNone = ""
+    """Set by CONSTRAIN: the worker that sent this checkpoint. It has no update and no merge record either."""
+
+    @property
+    def is_merged(self) -> bool:
+        """Whether a round has made this version from the one before."""
+        return self.version > 0 and self.restored_from is None and not self.constrained_by
 
     @property
     def is_retained(self) -> bool:
         """Whether the store still has the blobs of this version."""
-        is_merged = self.version > 0 and self.restored_from is None
-        return (self.update if is_merged else self.parameters) is not None
+        return (self.update if self.is_merged else self.parameters) is not None
 
     @property
     def interval_steps(self) -> int:
@@ -793,6 +799,10 @@ class RunState(Part):
     """As in the run record."""
     best_loss: float | None = None
     """The lowest validation loss so far, unless the run has private data."""
+    has_constraints: bool = False
+    """A worker has reported that the script has constraints, and the run takes CONSTRAIN."""
+    is_constrained: bool = False
+    """CONSTRAIN has made `final_versions`."""
 
     @property
     def is_cut_short(self) -> bool:
@@ -1109,6 +1119,8 @@ class Welcome(Message):
     """As in ALIVE."""
     best_scores: Scores = {}
     """As in ALIVE."""
+    is_finished: bool = False
+    """As in `RunState`."""
 
 
 class Init(Message):
@@ -1255,6 +1267,8 @@ class Progress(Message):
     """`tokens` when it heard of that cut."""
     steps_used: StepsUsed | None = None
     """Set under `Learner.steps` and `Learner.epochs`."""
+    has_constraints: bool = False
+    """The script writes to its parameters after each optimizer step."""
 
 
 class Alive(Message):
@@ -1518,6 +1532,8 @@ class Heads(Message):
     rows: Annotated[tuple[Row, ...], Field(max_length=4096, fail_fast=True)] = ()
     run_state: RunState | None = None
     """As in ALIVE."""
+    is_at_rest: bool = False
+    """Every live worker has drained and nothing is pending, so only a new start of a worker can change these heads."""
 
 
 class AskHistory(Message):
@@ -1957,6 +1973,25 @@ class Finish(Message):
     tag = 62
 
 
+class ConstrainedFragment(Part):
+    """The uploaded parameters of one fragment, with their digest as in `VersionInfo`."""
+
+    fragment: FragmentId
+    parameters_digest: Digest
+    parameters: BlobRef
+
+
+class Constrain(Message):
+    """Worker -> broker: make the final model, with the script's constraints applied, the run's. Answered by DONE.
+
+    The first one wins. It lists only the fragments that differ from `final_versions`.
+    """
+
+    tag = 80
+    final_versions: Annotated[tuple[Version, ...], Field(max_length=4096, fail_fast=True)]
+    fragments: Annotated[tuple[ConstrainedFragment, ...], Field(max_length=4096, fail_fast=True)] = ()
+
+
 # -------------------------------------------------------------------------------------------------------------- relays
 
 
@@ -2069,7 +2104,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
         Shards, ShardsLeased, AskSteps, StepsGranted, ClaimBest, Outscored,
         Report, Done, AskStatus, Status, Pardon, RaiseBudget, ChangeRate,
-        Hint, Error, Finish, LowerBudget, OtherRelease,
+        Hint, Error, Finish, Constrain, LowerBudget, OtherRelease,
         Receipt, RelayBeat, RelayAlive,
     )
 }  # fmt: skip
