@@ -237,6 +237,8 @@ class Replay:
         """Recompute and verify a version from the previous state. Raises _DiffersError or RemoteDataError."""
         if info.restored_from is not None:
             return self._restore(info, info.restored_from)
+        if info.constrained_by:  # only the script could recompute it
+            return self._state_of(info)
         if info.recipe is None or info.update is None:
             raise PayloadError("its merge record or update is missing from the history")
         if info.recipe_digest not in (None, info.recipe.digest()):

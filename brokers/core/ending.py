@@ -28,6 +28,8 @@ from isles.proto.run.record import Budget, RunRecord
 
 RUN_END: Final = "run_end"
 """Key of the index value that holds a `StoredEnd`."""
+HAS_CONSTRAINTS: Final = "has_constraints"
+"""Key of an index value that is set once a worker has reported that the script has constraints."""
 RESTART_LEASES: Final = 2
 """Lease periods for which a restarted broker awaits a learner that was live, which may have to find a new address."""
 ABSENT_HEARTBEATS: Final = 3
@@ -50,6 +52,7 @@ class StoredEnd(BaseModel):
     is_privacy_spent: bool = False
     is_stopped_early: bool = False
     is_ended_by_operator: bool = False
+    is_constrained: bool = False
 
     @property
     def reason(self) -> Reason:
@@ -67,6 +70,7 @@ class StoredEnd(BaseModel):
             is_privacy_spent=self.is_privacy_spent,
             is_stopped_early=self.is_stopped_early or self.is_ended_by_operator,
             is_ended_by_operator=self.is_ended_by_operator,
+            is_constrained=self.is_constrained,
         )
 
 
@@ -114,6 +118,7 @@ class Ending:
     def __init__(self, index: Index, membership: Membership, settings: RoutingSettings, now: float) -> None:
         self.is_loaded = False
         """Whether the run has been reviewed since the broker started."""
+        self.has_constraints = index.value(HAS_CONSTRAINTS) is not None
         self._index = index
         self._membership = membership
         self._settings = settings
@@ -143,6 +148,12 @@ class Ending:
         if self._end is None or not self._end.is_final:
             return None
         return max(head.committed_unix for head in self.heads)
+
+    @property
+    def is_at_rest(self) -> bool:
+        """See `Heads.is_at_rest`."""
+        present = self._membership.presence(self._membership.incarnations(self._membership.live))
+        return not (any(one.may_contribute for one in present.values()) or any(self._index.num_pending().values()))
 
     def is_late(self, learner: str, incarnation: str) -> bool:
         """Return whether new work of this incarnation comes too late to be merged."""
@@ -177,6 +188,17 @@ class Ending:
         if is_worker:
             return [Log("info", "run.ended_by_worker", {"num_learners": len(end.learners), "learner": sender})]
         return [Log("info", "run.ended_by_operator", {"num_learners": len(end.learners), "operator": sender})]
+
+    def expect_constraints(self) -> None:
+        """Remember that the script has constraints, for the workers that have not seen them act."""
+        if not self.has_constraints:
+            self.has_constraints = True
+            self._index.put_value(HAS_CONSTRAINTS, b"1")
+
+    def mark_constrained(self) -> None:
+        """Record that the final model obeys them. That lapses with the end."""
+        assert self._end is not None
+        self._put(self._end.model_copy(update={"is_constrained": True}))
 
     def reopen(self) -> None:
         """Return to training. Call in the transaction that raises the budget."""

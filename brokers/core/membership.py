@@ -320,6 +320,10 @@ class Membership(LearnerRegistry):
     def is_draining(self, learner: str) -> bool:
         return self._wake(learner).is_draining
 
+    def is_drained(self, learner: str) -> bool:
+        """Return whether a learner has reported that all its work is settled, and that it trains no more."""
+        return (known := self._learners.get(learner)) is not None and known.is_drained
+
     def has_drained(self, learner: str, fragment: int) -> bool:
         """Return whether a learner has stopped training, and has no unmerged work on this fragment."""
         known = self._wake(learner)

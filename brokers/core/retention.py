@@ -70,7 +70,7 @@ def newest_checkpoint(index: Index, fragment: int, head: int, damaged: AbstractS
     """Return a new outer's starting point: the newest readable checkpoint, or the newest if none is readable.
 
     Version 0 is always kept, but is skipped once its successors have been pruned. Checkpoints from before a
-    rollback are always skipped, because no replay leads from them to the head.
+    rollback or a script's constraints are always skipped, because no replay leads from them to the head.
     """
     found = index.checkpoints(fragment, head)
     if len(found) > 1 and found[-1].version == 0 and not index.retained(fragment, 1):
@@ -78,7 +78,7 @@ def newest_checkpoint(index: Index, fragment: int, head: int, damaged: AbstractS
     for info in found:
         if is_readable(info, damaged):
             return info
-        if info.restored_from is not None:
+        if not info.is_merged:
             break
     return found[0] if found else None
 

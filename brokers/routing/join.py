@@ -205,6 +205,7 @@ def _welcome(state: State, session: Session) -> Welcome:
         scaling=state.membership.scaling if _shares_scaling(state, session) else None,
         validates_for_site=_validates_for_site(state, session, is_offered=True),
         best_scores=state.best_scores.of(state.private_site(session.id)) if is_worker else {},
+        is_finished=state.ending.is_finished,
     )
 
 
@@ -259,6 +260,8 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         membership.progress(session.id, message, state.now)
         is_plan_due, session.steps_used = membership.is_census_due, message.steps_used
         count_repeats(state.index, session.incarnation, message)
+        if message.has_constraints:
+            state.ending.expect_constraints()
         if not session.has_left:
             state.recorder.beat(session.id, message, state.now, state.unix, state.ending.final_unix)
         has_lost_shards = membership.has_lost_shards(session.id)

@@ -14,6 +14,7 @@ from isles.brokers.routing.state import State
 from isles.brokers.store.index import QuarantineState, StoredRow
 from isles.proto.messages import (
     ClaimBest,
+    Constrain,
     Done,
     Error,
     Finish,
@@ -32,7 +33,7 @@ REASON_MAX: Final = 1000
 """Characters of the outer's rejection reason to quote in messages."""
 LOST: Final = "lost"
 """Rejection kind for a payload that the store lost. It does not count against the learner."""
-BLOCKED_MESSAGES: Final[frozenset[type[Message]]] = frozenset({Offer, Shards, Upload, ClaimBest, Finish})
+BLOCKED_MESSAGES: Final[frozenset[type[Message]]] = frozenset({Offer, Shards, Upload, ClaimBest, Finish, Constrain})
 """Messages refused from a quarantined learner. Reading remains allowed."""
 
 

@@ -69,6 +69,8 @@ def handle_ask_heads(state: State, session: Session, arrival: MessageArrived, me
     answer = Heads(
         broker_incarnation=state.incarnation, seq=state.seq, heads=heads, rows=rows, run_state=state.run_state
     )
+    if session.role == "worker" and state.membership.is_drained(session.id):  # the others need not pay for it
+        answer = answer.changed(is_at_rest=state.ending.is_at_rest)
     return [*reply(arrival, answer), *(_evaluator_news(session, message) if session.role == "evaluator" else [])]
 
 

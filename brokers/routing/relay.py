@@ -21,6 +21,7 @@ from isles.proto.messages import (
     AskSteps,
     AskVersion,
     ClaimBest,
+    Constrain,
     Error,
     Fenced,
     Finish,
@@ -39,7 +40,7 @@ from isles.proto.messages import (
 from isles.proto.run.ids import ContributionId
 
 PROXIED_MESSAGES: Final[frozenset[type[Message]]] = frozenset(
-    {Init, Progress, Leave, Shards, AskSteps, AskVersion, AskHeads, AskHistory, Report, ClaimBest, Finish}
+    {Init, Progress, Leave, Shards, AskSteps, AskVersion, AskHeads, AskHistory, Report, ClaimBest, Finish, Constrain}
 )
 """Messages that a relay may proxy in a client's session. Payload transfers use the relay's own session, and PARDON
 must be sent directly to the home broker.

@@ -39,6 +39,7 @@ from isles.brokers.core import ledger
 from isles.brokers.core.retention import prune
 from isles.brokers.core.status import BYTES_DOWN_COUNTER
 from isles.brokers.routing.budget import handle_change_rate, handle_finish, handle_lower_budget, handle_raise_budget
+from isles.brokers.routing.constraints import handle_constrain
 from isles.brokers.routing.download import chunk_read, handle_credit, handle_fetch, read_failed
 from isles.brokers.routing.fleet import REVIEW_SECONDS, review_fleet
 from isles.brokers.routing.join import (
@@ -91,6 +92,7 @@ from isles.proto.messages import (
     Chunk,
     ClaimBest,
     Commit,
+    Constrain,
     Credit,
     Error,
     Fenced,
@@ -165,6 +167,7 @@ HANDLERS: Final[dict[type[Message], Handler]] = {
     LowerBudget: Handler(_OPERATOR, handle_lower_budget),
     ChangeRate: Handler(_OPERATOR, handle_change_rate),
     Finish: Handler(_OPERATOR | _WORKER, handle_finish),
+    Constrain: Handler(_WORKER, handle_constrain),
     RelayBeat: Handler(_RELAY, handle_relay_beat, needs_run=False),
 }
 """Messages that require a session. HELLO and ASK_STATUS need only a valid key, if keys are enabled."""

@@ -235,6 +235,8 @@ class State:
         state = self.ending.run_state(self.record.budget).changed(budget_cuts=self.record.budget_cuts)
         if (best := self.validations.best) is not None and not self.record.has_private_data:
             state = state.changed(best_loss=best.loss)
+        if self.ending.has_constraints and self.record.takes_constraints:
+            state = state.changed(has_constraints=True)
         change = self.record.last_rate_change
         return state.changed(rate_change=change, patience=self.validations.patience, is_best_kept=self.is_best_kept)
 

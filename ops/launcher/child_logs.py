@@ -25,7 +25,9 @@ DATA_NOTICES_MAX: Final = 20
 DATA_WARNINGS_KEPT: Final = 4096
 """Texts that are remembered to recognise a repetition."""
 NOTICE_CHARACTERS_MAX: Final = 1000
-WHOLE_RUN_EVENTS: Final = frozenset({"run.migrated", "data.older_rules", "file.kept", "loop.left"})
+WHOLE_RUN_EVENTS: Final = frozenset(
+    {"run.migrated", "data.older_rules", "file.kept", "loop.left", "weights.unconstrained"}
+)
 """They concern the whole run, so each is shown once, in full, and stays in the terminal."""
 
 

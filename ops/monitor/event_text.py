@@ -56,6 +56,7 @@ TEMPLATES: Final = {
     "run.stopped_early": "The validation loss has stopped improving, so the run ends early.",
     "rollback.points_fit": "The store has space for all rollback points again.",
     "model.final": "The model is final.",
+    "model.constrained": "The script's constraints were applied to the final model.",
     "privacy.spent": "Site {site} has spent its privacy budget in {steps} steps: epsilon {epsilon} at delta {delta}.",
     "privacy.finished": "Every site has spent its privacy budget.",
     "contribution.unused": "A contribution of {learner} to fragment {fragment} came after the run's end and is unused.",

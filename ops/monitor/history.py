@@ -50,6 +50,7 @@ def describe(record: RunRecord, info: VersionInfo) -> dict[str, Any]:
         "is_checkpoint": info.parameters is not None,
         "is_on_tape": info.is_retained,
         "restored_from": info.restored_from,
+        "constrained_by": info.constrained_by or None,
         "settings_epoch": None if merge is None else record.settings_epoch_of(merge.settings_digest),
         "merge_rule": None if merge is None else merge.merge_rule,
         "learning_rate": None if merge is None else _outer_rate(record, merge),

@@ -123,6 +123,7 @@ def _cells(one: Mapping[str, Any], all_learners: set[str]) -> tuple[str, ...]:
     clock = "" if time is None else f"{time:%H:%M:%S}"
     if one["fraction"] is None:
         origin = f"[yellow]rollback to {one['restored_from']}[/]" if one["version"] else "[dim]beginning[/]"
+        origin = f"constraints, by {one['constrained_by']}" if one["constrained_by"] else origin
         return (str(one["version"]), clock, origin, "", "", "", "", "", kept)
     return (
         str(one["version"]),

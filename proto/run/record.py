@@ -593,6 +593,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         tokens, rounds = self.net_totals(tokens_merged=tokens_merged, rounds_committed=rounds_committed)
         return self.budget.progress(tokens_merged=tokens, rounds_committed=rounds)
 
+    @property
+    def takes_constraints(self) -> bool:
+        """Whether a worker may replace the final model by CONSTRAIN. Not if one must not decide for the others."""
+        return not (self.task or self.has_private_data or self.sync.bounded_influence)
+
     def round_of(self, versions: Mapping[int, int]) -> int:
         """Return the committed rounds in these versions, which are given by fragment."""
         return sum(version for fragment, version in versions.items() if fragment < self.sync.num_fragments)

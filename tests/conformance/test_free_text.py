@@ -12,7 +12,8 @@ CLASSES = {
         SyncSettings.codec_up""",
     "names, addresses and settings that the site has configured": """
         ContributionId Hello.id Hello.region Hello.run Hello.stated LearnerReport.device LearnerReport.host
-        LearnerStats.learner ProcessReport.learner ProcessReport.region Progress.closed_ports RelayBeat.closed_ports
+        LearnerStats.learner VersionInfo.constrained_by
+        ProcessReport.learner ProcessReport.region Progress.closed_ports RelayBeat.closed_ports
         RelayFacts.region Upload.closed_ports""",
     "names of metrics, which the site's code chooses": "ClaimBest.metric LearnerReport.metrics Report.metrics",
     "the definition of the run, from the site that starts it": """

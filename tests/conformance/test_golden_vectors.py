@@ -19,6 +19,7 @@ from isles.proto.messages import (
     Chunk,
     ClaimBest,
     Commit,
+    Constrain,
     Contribution,
     Credit,
     Draws,
@@ -103,6 +104,7 @@ MESSAGES_BY_NAME: dict[str, Message] = {
     "claim_best": ClaimBest(request=2, metric="max accuracy", score=-0.5),
     "outscored": Outscored(request=2),
     "steps_granted": StepsGranted(request=2, first=104, end=112, peer_rate_share=0.25),
+    "constrain": Constrain(request=2, final_versions=(17, 16)),
     "ask_status": AskStatus(request=1, reports_after=7),
     "ask_status_newest": AskStatus(request=1, wants_newest=True),
     "hello": Hello(request=1, role="worker", id="us-0", incarnation="0123456789abcdef", region="us"),
@@ -225,7 +227,7 @@ TAGS = {
     50: "Shards", 51: "ShardsLeased", 52: "Report", 53: "Done", 54: "AskStatus", 55: "Status", 56: "Pardon",
     57: "RaiseBudget", 59: "ChangeRate", 62: "Finish", 64: "LowerBudget", 65: "OtherRelease",
     66: "AskSteps", 67: "StepsGranted", 68: "NewVersion", 73: "ClaimBest", 74: "Outscored",
-    60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive",
+    60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive", 80: "Constrain",
 }  # fmt: skip
 RETIRED_TAGS = {58, 63}
 

@@ -14,12 +14,18 @@ class BudgetDriver:
     Args:
         engine: The worker.
         on_stall: Called when the other workers hang, and this one takes over their work.
+        before_flush: Called before the worker submits its work to wait, after which the model may become final.
     """
 
-    def __init__(self, engine: Engine, on_stall: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        on_stall: Callable[[], None] = lambda: None,
+        before_flush: Callable[[], None] = lambda: None,
+    ) -> None:
         self.has_timed_out = False
         """Whether there is enough work, but the broker or the outer has not merged it in time."""
-        self._engine, self._on_stall = engine, on_stall
+        self._engine, self._on_stall, self._before_flush = engine, on_stall, before_flush
         self._stall = PeerStallWatch()
 
     def needs_step(self) -> bool:
@@ -27,7 +33,7 @@ class BudgetDriver:
         engine = self._engine
         self.has_timed_out = not await_last_work(
             lambda: engine.view,
-            engine.flush,
+            self._flush,
             is_over=self._is_over,
             now=engine.now,
             timeout_seconds=engine.options.drain_timeout_seconds,
@@ -39,7 +45,7 @@ class BudgetDriver:
         """Wait a moment, while the others have all the work that is left. Return whether they hang."""
         engine = self._engine
         if is_flushed:
-            engine.flush(FLUSH_SECONDS)
+            self._flush(FLUSH_SECONDS)
         if is_stalled := self._stall.is_stalled(engine.view, engine.now()):
             self._replace_peers()
         return is_stalled
@@ -55,14 +61,21 @@ class BudgetDriver:
         if engine.view.budget_reached and not (self.has_timed_out or engine.stop_requested):
             return engine.load_final_weights()  # logs a warning if it cannot
         self.drain()
-        if not engine.stop_requested:
-            view = engine.view
+        self.warn_not_final(remedy)
+        return False
+
+    def warn_not_final(self, remedy: str) -> None:
+        if not self._engine.stop_requested:
+            view = self._engine.view
             warnings.warn(
                 f"Worker {view.name} left with {view.merged_progress:.1%} of the run merged, so its model is not the "
                 f"final one. {f'{advised("export")} writes that one.' if view.is_finished else remedy}",
-                stacklevel=2,
+                stacklevel=3,
             )
-        return False
+
+    def _flush(self, timeout_seconds: float) -> bool:
+        self._before_flush()
+        return self._engine.flush(timeout_seconds)
 
     def _is_over(self) -> bool:
         return self._engine.view.is_finished or self._engine.stop_requested

@@ -48,6 +48,10 @@ class View:
     """Whether the worker has computed NaN for too long."""
     has_lost_broker: bool = False
     """Whether `broker_timeout_seconds` has expired."""
+    has_constraints: bool = False
+    """As in `RunState`."""
+    is_at_rest: bool = False
+    """Whether all workers have left their loops early, and the model holds the result of their work."""
     has_left: bool = False
     is_drained: bool = True
     holds_final: bool | None = None

@@ -199,7 +199,7 @@ class SqlIndex(LearnerTables):
             packed,
             ingredients,
         )
-        if info.version > 0 and info.restored_from is None:
+        if info.is_merged:
             self._add_to_sums(stats, update_bytes)
 
     def _add_to_sums(self, stats: CommitStats, update_bytes: int) -> None:

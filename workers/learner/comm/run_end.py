@@ -19,6 +19,8 @@ QUIET_SECONDS: Final = 2.0
 """Time without peers' work or a new version after which none is expected; enough to merge a submitted contribution."""
 PEER_STEP_SECONDS_MAX: Final = 1800.0
 """Longest wait for one step of a live peer. The broker usually marks a hung peer as stalled sooner."""
+BREAK_SECONDS_MAX: Final = 300.0
+"""Longest time for which a worker that has left its loop early waits for the others to do the same."""
 
 
 class RunEnd:
@@ -46,6 +48,8 @@ class RunEnd:
         was_drained = self._session.is_drained
         if not was_drained:
             return not should_stop() and self._give_up(is_timeout=True)
+        if not self._await_rest(apply, should_stop, stall_seconds):
+            return False
         comm_thread, clock = self._comm_thread, self._clock
         moved = comm_thread.traffic.meter(2 * blob_bytes_bound(comm_thread.num_values))
         step_timer = StallTimer(PEER_STEP_SECONDS_MAX, clock.now, self._activity)
@@ -68,6 +72,28 @@ class RunEnd:
                 poll_at = clock.now() + POLL_SECONDS
                 comm_thread.poll_run()
             comm_thread.mailbox.wait(min(left, poll_at - clock.now()))
+            apply()
+        return True
+
+    def _await_rest(self, apply: Callable[[], object], should_stop: Callable[[], bool], stall_seconds: float) -> bool:
+        """Wait for the others to leave their loops early too, if this one has. Return whether the run is ending."""
+        progress, comm_thread, clock = self._progress, self._comm_thread, self._clock
+        if progress.peers_work_max is None:
+            return True
+        moved = comm_thread.traffic.meter(2 * blob_bytes_bound(comm_thread.num_values))
+        timer = StallTimer(stall_seconds, clock.now, lambda: (self._activity(), moved()))
+        poll_at, deadline = clock.now(), clock.now() + BREAK_SECONDS_MAX
+        while not progress.budget_reached:
+            heads = comm_thread.watch.heads
+            if heads is not None and heads.is_at_rest and heads.versions == self._session.versions:
+                progress.is_at_rest = self._session.is_drained
+            is_late = timer.left() <= 0 or clock.now() >= deadline or not comm_thread.is_connected
+            if progress.is_at_rest or is_late or progress.work_done > progress.peers_work_max or should_stop():
+                return False
+            if clock.now() >= poll_at:
+                poll_at = clock.now() + POLL_SECONDS
+                comm_thread.poll_run()
+            comm_thread.mailbox.wait(poll_at - clock.now())
             apply()
         return True
 

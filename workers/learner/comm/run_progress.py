@@ -35,6 +35,10 @@ class RunProgress:
         """Whether the last call of a script's loop was a step that ended short of the budget."""
         self.has_awaited_peers = False
         """Whether its step has waited at the budget, so that the further steps of a loop that goes on do not."""
+        self.peers_work_max: float | None = None
+        """Set if the script has left its loop early: the work at which the others have shown that they go on."""
+        self.is_at_rest = False
+        """Whether they have left theirs too, and this worker has received all their work."""
         self._record = record
         self._session = session
         self._comm_thread = comm_thread

@@ -15,6 +15,7 @@ class SeenHeads(NamedTuple):
 
     versions: dict[int, int]
     at: float
+    is_at_rest: bool = False
 
 
 class RunWatch:
@@ -79,13 +80,13 @@ class RunWatch:
         self._see_rate_change(state.rate_change)
         known = self.state
         is_final = known is not None and (known.budget, known.budget_cuts) == self.budget and bool(known.final_versions)
-        may_reopen = known is not None and known.is_cut_short
-        if (state.budget, state.budget_cuts) == self.budget and (may_reopen or not is_final):
+        may_change = state.is_constrained or (known is not None and known.is_cut_short)
+        if (state.budget, state.budget_cuts) == self.budget and (may_change or not is_final):
             self.state = state
 
     def see_heads(self, reply: Heads, now: float) -> None:
         self.see_state(reply.run_state)
-        self.heads = SeenHeads({head.fragment: head.version for head in reply.heads}, now)
+        self.heads = SeenHeads({head.fragment: head.version for head in reply.heads}, now, reply.is_at_rest)
 
     def count_silence(self, unanswered_since: float | None, now: float) -> None:
         """Update `silent_seconds`. `unanswered_since` is when the oldest unanswered heartbeat was sent, if any."""

@@ -12,8 +12,9 @@ heartbeats are on time for a model of any size.
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
@@ -29,6 +30,7 @@ from isles.proto.errors import (
     PayloadError,
     RangeError,
     RefusedError,
+    UnreachableError,
     refusal_error,
 )
 from isles.proto.messages import (
@@ -67,6 +69,7 @@ from isles.workers.learner.comm.delta_encoding import Encoded, encode_delta
 from isles.workers.learner.comm.fingerprints import conflict_error
 from isles.workers.learner.comm.queues import Mailbox, RequestShards
 from isles.workers.learner.comm.reporter import Reporter
+from isles.workers.learner.comm.run_record import SLICE_SECONDS
 from isles.workers.learner.comm.run_watch import RunWatch
 from isles.workers.learner.comm.version_builder import BuiltVersion, VersionBuilder
 from isles.workers.learner.devices.pinned import POLL_SECONDS
@@ -106,7 +109,7 @@ def _topic(message: Message) -> tuple[type, str]:
 
 
 class CommThread:
-    """A learner's network thread. Other threads use its public members. No method but `stop` blocks."""
+    """A learner's network thread. Other threads use its public members. Only `stop` and `lend` block."""
 
     def __init__(  # noqa: PLR0915 - one statement per attribute
         self,
@@ -156,6 +159,8 @@ class CommThread:
         self.step_block: tuple[int, StepsGranted] | None = None
         """The `serial` of the last ASK_STEPS that was answered, with the answer."""
         self.steps_used: StepsUsed | None = None
+        """The field of PROGRESS. Set by the training thread."""
+        self.has_constraints = False
         """The field of PROGRESS. Set by the training thread."""
         self.is_validating = False
         """Set by the training thread while it validates the global model."""
@@ -210,7 +215,7 @@ class CommThread:
         self._num_resets = connection.num_resets
         self._last_seq: int | None = None
         self._lost_at: float | None = None
-        self._is_stopping = False
+        self._is_stopping = self._was_lent = False
         self._thread = threading.Thread(target=self._run, name=f"comm_thread-{learner}", daemon=True)
 
     # ---------------------------------------------------------------------------------------------- for other threads
@@ -265,6 +270,30 @@ class CommThread:
         answer = Future[Message]()
         self._submit(partial(self._send_request, message, answer))
         return answer
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread.is_alive()
+
+    @contextmanager
+    def lend(self) -> Iterator[Connection]:
+        """Pause the thread after a drain, and yield its connection. It fetches no versions afterwards."""
+        is_paused, is_returned = threading.Event(), threading.Event()
+
+        def pause() -> None:
+            self._was_lent = True
+            is_paused.set()
+            is_returned.wait()
+            self._reporter.unanswered_since = None  # the borrower has discarded the answer
+
+        self._submit(pause)
+        try:
+            while not is_paused.wait(SLICE_SECONDS):
+                if not self.is_running:
+                    raise UnreachableError(f"the connection to the broker at {self._address} has ended")
+            yield self._connection
+        finally:
+            is_returned.set()
 
     def stop(self, *, leave_seconds: float = 0.0) -> None:
         """Stop the thread, after trying for up to `leave_seconds` to send LEAVE."""
@@ -617,6 +646,8 @@ class CommThread:
 
     def _compare(self, heads: tuple[Head, ...], rows: tuple[Row, ...]) -> None:
         """Request newer versions, and contribution outcomes that are not delivered yet."""
+        if self._was_lent:
+            return
         for head in heads:
             if head.fragment < len(self._flat.num_values) and head.version > self._versions.expected(head.fragment):
                 self._versions.want(head.fragment)
@@ -639,7 +670,9 @@ class CommThread:
         return max(0.0, due - self._clock.now())
 
     def _counters(self) -> Progress:
-        return self._progress().changed(is_validating=self.is_validating, steps_used=self.steps_used)
+        return self._progress().changed(
+            is_validating=self.is_validating, steps_used=self.steps_used, has_constraints=self.has_constraints
+        )
 
     def _run_timers(self) -> None:
         self._reporter.beat()

@@ -1,14 +1,19 @@
-"""Hold the final weights in the model through a loop's last pass, in which scripts train once more and then save."""
+"""Hold the final weights in the model through a loop's last pass, in which scripts train once more and then save.
+
+What a script writes after an optimizer's step stays, so that its constraints act on the final weights.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from isles.workers.learner import private_names
 from isles.workers.learner.checks.module_hook import uncopied
-from isles.workers.learner.optimizers.adapter import Subscriber, has_hooks, nested_optimizers, parameters_of
+from isles.workers.learner.optimizers.adapter import Adapter, Subscriber, has_hooks, nested_optimizers, parameters_of
 from isles.workers.learner.optimizers.replays import is_capturing
 from isles.workers.learner.tensors.dtensors import local, overwrite
 
@@ -54,7 +59,7 @@ def unchanged(model: nn.Module, optimizers: Sequence[Optimizer], *, are_steps_hi
 def undone_steps(
     optimizers: Sequence[Optimizer], after: Callable[[], None] = lambda: None, *, are_steps_hidden: bool = False
 ) -> Iterator[None]:
-    """Put the parameters back after each optimizer step of a block, and then call `after`.
+    """Put an optimizer's parameters back after each of its steps in a block, and then call `after`.
 
     They are copied once, because an optimizer such as SAM moves them before the step that has hooks. A capture
     moves nothing, and its graph must not hold the copies.
@@ -62,15 +67,32 @@ def undone_steps(
     trained = {id(one): one for one in parameters_of(*optimizers)}
     parameters = [(one, _copy(one)) for one in trained.values()]
 
-    def restore(*_: object) -> None:
-        for parameter, values in () if is_capturing() else parameters:
+    def restore(pairs: list[tuple[torch.Tensor, torch.Tensor]], *_: object) -> None:
+        for parameter, values in () if is_capturing() else pairs:
             overwrite(parameter, values)
         after()
 
-    with Subscriber(after=restore, replayed=restore).follow(nested_optimizers(optimizers)) as hooks:
+    with Subscriber(replayed=partial(restore, parameters)).follow(nested_optimizers(optimizers)) as hooks:
+        for optimizer in optimizers:  # a wrapper's inner optimizer may train copies
+            own = set(map(id, parameters_of(optimizer)))
+            pairs = [pair for pair in parameters if id(pair[0]) in own]
+            hooks.enter_context(right_after_steps([optimizer], partial(restore, pairs)))
         if are_steps_hidden or not all(any(map(has_hooks, nested_optimizers([one]))) for one in optimizers):
-            hooks.callback(restore)
+            hooks.callback(restore, parameters)
         yield
+
+
+def right_after_steps(optimizers: Sequence[Optimizer], call: Callable[[Optimizer], None]) -> ExitStack:
+    """Call after each step until the result is closed, and before the script's own hooks, which may be constraints."""
+    hooks = ExitStack()
+    for optimizer in filter(has_hooks, nested_optimizers(optimizers)):
+        registered = private_names.step_hooks_of(optimizer)
+        if all(isinstance(getattr(one, "__self__", None), Adapter) for one in registered.values()):
+            hooks.enter_context(Subscriber(after=call).follow([optimizer]))
+        else:
+            handle = hooks.enter_context(optimizer.register_step_post_hook(lambda stepped, *_: call(stepped)))
+            registered.move_to_end(handle.id, last=False)
+    return hooks
 
 
 def _copy(tensor: torch.Tensor) -> torch.Tensor:

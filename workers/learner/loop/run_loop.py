@@ -7,7 +7,7 @@ import atexit
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Final
 
@@ -18,18 +18,24 @@ from isles.workers.learner.checks.counted_rate import counted_rate_refusal
 from isles.workers.learner.checks.rate_watch import RateWatch
 from isles.workers.learner.data.leased_stream import LeasedStream
 from isles.workers.learner.engine import Engine
-from isles.workers.learner.loop.abandonment import is_unwinding, watch_caller
+from isles.workers.learner.loop.abandonment import is_unwinding, raise_in_caller, watch_caller
+from isles.workers.learner.loop.constraint_watch import ConstraintWatch
 from isles.workers.learner.loop.last_pass import unchanged
 from isles.workers.learner.loop.length import Length
 from isles.workers.learner.loop.passes import Passes
 from isles.workers.learner.loop.script_loader import ScriptLoader
 from isles.workers.learner.loop.script_saves import guard_saves
-from isles.workers.learner.loop.step_numbers import StepNumbers
+from isles.workers.learner.loop.step_numbers import BLOCK_MIN, RUN_SHARE_MAX, StepNumbers
 from isles.workers.learner.rates.called_schedulers import Place
 from isles.workers.learner.script import ScriptDriver
 
 UNSTEPPED_PASSES_MAX: Final = 10_000
 """Passes in a row without an optimizer step, after which the loop is taken to step another optimizer."""
+RESUME_REMEDY: Final = "Other workers, or another start of this script, can finish the run."
+UNCONSTRAINED_BREAK: Final = (
+    "The script writes to its parameters after each step, but has left its loop before the last pass, so the merged "
+    "model may not obey that constraint. Apply it once more after the loop, and save the model there."
+)
 
 
 class RunLoop(ABC):
@@ -53,7 +59,12 @@ class RunLoop(ABC):
         self.numbers: StepNumbers
         self.passes, self.stated_accumulation = Passes(()), 0
         self.rates = script.rates
-        self._script, self._budget, self._pid = script, BudgetDriver(engine), os.getpid()
+        self._script, self._pid = script, os.getpid()
+        self._budget = BudgetDriver(engine, before_flush=self._report_constraints)
+        self._constraints = ConstraintWatch(())
+        self._num_looks_judged, self._has_seen_constraints, self._has_shared_constraints = 0, False, False
+        self._frozen, self._has_begun_last_pass = ExitStack(), False
+        """The first undoes the training of a last pass."""
         self._unreported = 0
         """The work since the last step."""
         self._has_unreported = self._has_begun = False
@@ -95,6 +106,8 @@ class RunLoop(ABC):
         atexit.register(self.engine.close)
         self.passes = Passes(self.engine.options.optimizers, self.stated_accumulation)
         self._guards.callback(self.passes.close)
+        self._constraints = ConstraintWatch(self.engine.options.optimizers)
+        self._guards.callback(self._constraints.close)
         self.rates.begin_passes(self._guards, self.own_numbers.start if self.length.kind == "epochs" else None)
         return self._guarded()
 
@@ -104,13 +117,20 @@ class RunLoop(ABC):
         try:
             for number in numbers:  # noqa: UP028 - `yield from` would close it before this can tell why
                 yield number
+            self.share_constraints()
         except GeneratorExit:
             if os.getpid() != self._pid:
                 raise
             if is_unwinding():
                 self.engine.close()
-            elif not self.is_over:
-                self._break()
+                raise
+            try:
+                with self.engine.closing_on_error():
+                    if not self.is_over:
+                        self._break()
+                    self.share_constraints()
+            except BaseException as error:  # noqa: BLE001 - Python would ignore it here
+                raise_in_caller(error)
             raise
         except BaseException:
             self.engine.close()
@@ -142,6 +162,8 @@ class RunLoop(ABC):
         unit, before = self._progress
         progress = self.engine.record.schedule_position(self.numbers.progress)
         self._progress = self.unit, max(progress, before if unit == self.unit else 0.0)
+        if not self.is_over:
+            self._constraints.begin_pass(self.numbers.progress)
 
     @property
     def unit(self) -> object:
@@ -154,6 +176,7 @@ class RunLoop(ABC):
         engine = self.engine
         self.add_work(work)
         if has_stepped := self.passes.end():
+            self._constraints.end_step()
             self.rates.end_step()
             if self._watch is not None and not self.rates.is_cooling:
                 self._watch.end_step(number)
@@ -235,27 +258,92 @@ class RunLoop(ABC):
         if self.idle() and self.engine.view.is_connected:
             self.numbers.go_back()
 
-    def last_pass(self) -> AbstractContextManager[None]:
-        """Keep the final weights in the model for a block."""
+    @contextmanager
+    def last_pass(self) -> Iterator[None]:
+        """Keep the final weights in the model for a block, apart from what the script's constraints do to them."""
         self.is_in_last_pass = True
-        options = self.engine.options
-        return unchanged(options.model, options.optimizers, are_steps_hidden=self.passes.are_steps_hidden)
+        with self._frozen:
+            self.begin_last_pass()
+            yield
+
+    def begin_last_pass(self) -> None:
+        """Undo the training from now on, until the loop ends."""
+        if not self._has_begun_last_pass:
+            self._has_begun_last_pass, self.passes.has_stepped = True, False
+            self._freeze()
+
+    def _freeze(self) -> None:
+        options, are_steps_hidden = self.engine.options, self.passes.are_steps_hidden
+        self._frozen.enter_context(unchanged(options.model, options.optimizers, are_steps_hidden=are_steps_hidden))
+
+    @property
+    def has_constraints(self) -> bool:
+        """Whether the model holds the final weights, and the script's constraints have yet to be applied to them."""
+        is_known = self._has_seen_constraints or self.engine.view.has_constraints
+        return self.holds_final and is_known and not self._has_shared_constraints
+
+    def needs_last_pass(self, num_done: int) -> bool:
+        """Return whether the constraints need another last pass after so many. They follow an optimizer step."""
+        has_stepped = num_done and self.passes.has_stepped
+        return self.has_constraints and not has_stepped and num_done < self.passes.accumulation
+
+    def share_constraints(self) -> None:
+        """Make the result of one worker's last pass the model of the run and of all workers, if it has constraints."""
+        if not self.has_constraints:
+            return
+        self._has_shared_constraints = True
+        self._frozen.close()
+        has_run = self._has_begun_last_pass
+        is_sure = has_run and self._has_seen_constraints and self.passes.has_stepped
+        self.engine.session.share_constraints(is_sure=is_sure, may_offer=has_run)
+        if self.is_in_last_pass:  # the script may take another step, for leftover gradients
+            self._freeze()
+
+    def _report_constraints(self) -> None:
+        """Tell the broker of constraints before the model can become final, so that every worker hears of them."""
+        watch, session = self._constraints, self.engine.session
+        if not self._has_seen_constraints and watch.num_looks > self._num_looks_judged:
+            self._num_looks_judged = watch.num_looks
+            self._has_seen_constraints = session.call("constraints", any, lambda: watch.has_seen)
+            if self._has_seen_constraints:
+                session.report_constraints()
 
     def _break(self) -> None:
         with self.engine.closing_on_error():
             self._end_open_pass()
             self.report_work()
-            if not (self.engine.view.budget_reached or self.engine.stop_requested or self.engine.has_called_finish):
-                text = (
-                    f"The script has left its loop, which ends only worker {self.engine.view.name}. The others go on "
-                    "with the run. For early stopping, call learner.finish() before `break`."
-                )
-                self.engine.local.warn("loop.left", text)
-            self._leave()
+            is_ending = self.engine.view.budget_reached or self.engine.stop_requested or self.engine.has_called_finish
+            self._leave(is_early=not is_ending)
+            self.share_constraints()
 
-    def _leave(self) -> None:
+    def _leave_early(self) -> bool:
+        """Leave after a `break`, with the same weights as the others if they break too. Return whether the run is over.
+
+        A limit on the run's steps stops each of them within the numbers that it has. The run stays open, since a limit
+        on the time looks the same.
+        """
+        engine, view, budget = self.engine, self.engine.view, self.engine.record.budget.amount
+        num_peers = view.num_peers
+        in_blocks = 2 * BLOCK_MIN * (1 + num_peers) * self.passes.accumulation * self.numbers.stride
+        reached = max(view.work_done, self.numbers.progress * budget)
+        engine.session.expect_peers(reached + in_blocks + RUN_SHARE_MAX * budget)
+        if engine.load_final_weights():
+            return True
+        if not (engine.view.is_at_rest and num_peers):
+            text = (
+                f"The script has left its loop, which ends only worker {view.name}. The others go on with the run. For "
+                "early stopping, call learner.finish() before `break`."
+            )
+            engine.local.warn("loop.left", text)
+            self._budget.warn_not_final(RESUME_REMEDY)
+        if engine.view.is_at_rest and self._has_seen_constraints:
+            engine.local.warn("weights.unconstrained", UNCONSTRAINED_BREAK)
+        return False
+
+    def _leave(self, *, is_early: bool = False) -> None:
+        self._report_constraints()
         self.is_over = True
-        self.holds_final = self._budget.leave("Other workers, or another start of this script, can finish the run.")
+        self.holds_final = self._leave_early() if is_early else self._budget.leave(RESUME_REMEDY)
         if self.engine.view.num_steps and not self.passes.has_ever_stepped and self.passes.is_overdue:
             raise _no_step_error()
         if self._saves is not None:
@@ -263,6 +351,7 @@ class RunLoop(ABC):
 
     def _end_loop(self) -> None:
         self.is_in_last_pass = False
+        self._frozen.close()
         self._guards.close()
 
     def _close(self) -> None:

@@ -27,6 +27,8 @@ class StepLoop(RunLoop):
         self._rows: dict[ScriptLoader, StepRows | StreamRows] = {}
         self._number = self.length.number_at(engine.record, engine.view.work_done)
         self._taken = 0
+        self._stepped_at: int | None = None
+        """The last number with an optimizer step."""
         self.count_in(stride=1)
         with engine.closing_on_error():
             if loader is not None and engine.has_shared_data and not engine.view.is_finished:
@@ -55,9 +57,17 @@ class StepLoop(RunLoop):
             yield self._number
             self._end()
         if self.holds_final:
-            self._begin(numbers.stop - 1)
             with self.last_pass():
+                last = self.length.numbers.stop - 1
+                if self.has_constraints and (rest := self._passes_after_step(last)):
+                    self._begin(last - rest)
+                    yield self._number
+                self._begin(last)
                 yield self._number
+
+    def _passes_after_step(self, number: int) -> int:
+        """Return how far a number lies behind the end of an accumulation, where the script's constraints act."""
+        return 0 if self._stepped_at is None else (number - self._stepped_at) % self.passes.accumulation
 
     def _begin(self, number: int) -> None:
         self._number, accumulation = number, self.passes.accumulation
@@ -66,6 +76,7 @@ class StepLoop(RunLoop):
 
     def _end(self) -> None:
         work = 2 if self._taken == self.numbers.end - 1 else 1  # the last number trains nothing, but is in the budget
+        self._stepped_at = self._number if self.passes.has_stepped else self._stepped_at
         self.end_pass(self._number, work)
 
     def _end_open_pass(self) -> None:

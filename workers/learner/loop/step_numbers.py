@@ -70,7 +70,7 @@ class StepNumbers(CounterClient):
         self, engine: Engine, stride: int, scale: float, rate_share: RateShare, on_peer_rate: OnPeerRate
     ) -> None:
         super().__init__(engine, rate_share, on_peer_rate)
-        self._stride, self._scale = stride, scale
+        self.stride, self._scale = stride, scale
         self.period = 0
         """The numbers in an epoch, if they name its batches. The run's last number then trains too."""
         self.num_taken = self.origin = 0
@@ -87,7 +87,7 @@ class StepNumbers(CounterClient):
     @property
     def end(self) -> int:
         """The end of the numbers that train. The run's last pass is not among them."""
-        return round(self._engine.record.budget.amount * self._scale) - (0 if self.period else self._stride)
+        return round(self._engine.record.budget.amount * self._scale) - (0 if self.period else self.stride)
 
     @property
     def progress(self) -> float:
@@ -117,7 +117,7 @@ class StepNumbers(CounterClient):
                 return None
             self._last = self._last if self.num_taken or self._ahead else self._block[0]
             self._ahead.append(self._block[0])
-            self._used = self._used.changed(first=self._block[0] + self._stride, end=self._block.stop)
+            self._used = self._used.changed(first=self._block[0] + self.stride, end=self._block.stop)
             self._block = self._block[1:]
             self._report(accumulation)
         return self._ahead[index]
@@ -135,7 +135,7 @@ class StepNumbers(CounterClient):
 
     def _report(self, accumulation: int) -> None:
         """Tell the broker which numbers are unused, and ask for the next block in time."""
-        ahead = tuple((one, one + self._stride) for one in islice(self._ahead, AHEAD_MAX))
+        ahead = tuple((one, one + self.stride) for one in islice(self._ahead, AHEAD_MAX))
         self._report_used(self._used.changed(last=self._last, ahead=ahead))
         if self._asked is None and self._used.end and len(self._block) <= self._size // 2:
             self._ask(accumulation)
@@ -146,28 +146,28 @@ class StepNumbers(CounterClient):
 
     def _begin_stripe(self) -> None:
         """Count on without the broker. Its pending answer may have the same numbers."""
-        width, number = BLOCK_MIN * self._stride, self._used.num_stripes
-        first = max(self._done, self._stride)  # scripts save at step 0, which a trial must not reach
+        width, number = BLOCK_MIN * self.stride, self._used.num_stripes
+        first = max(self._done, self.stride)  # scripts save at step 0, which a trial must not reach
         self._lane = self._lane or Lane(first=first, end=max(0, self.end), width=width, period=width)
-        self._block = range(*self._lane.stripe(number), self._stride)
+        self._block = range(*self._lane.stripe(number), self.stride)
         if self._block:
             self._used, self._is_answer_stale = self._used.changed(lane=self._lane, num_stripes=number + 1), True
 
     def _ask(self, accumulation: int) -> None:
         engine, done = self._engine, self._done
         workload, fragments = engine.view.workload or Workload(), engine.record.sync.num_fragments
-        self._size = self._next_size(done / self._stride, accumulation, 1 + workload.num_peers)
+        self._size = self._next_size(done / self.stride, accumulation, 1 + workload.num_peers)
         unmerged = self._scale * workload.tokens_peers / fragments  # of which `done` may count only a part
-        in_blocks = 2 * BLOCK_MAX * self._stride * (1 + workload.num_peers)
+        in_blocks = 2 * BLOCK_MAX * self.stride * (1 + workload.num_peers)
         if self._goes_back:  # the last number is in the budget, so all that is missing may be its work
-            done = max(0, min(done, self.end - self._stride))
+            done = max(0, min(done, self.end - self.stride))
         is_exact = self._goes_back or (engine.record.sync.is_deterministic and not self._serial)
         self._serial += 1
         self._asked = AskSteps(
             serial=self._serial,
-            count=self._size * self._stride,
-            multiple=accumulation * self._stride,
-            done=done - done % self._stride if self.period else done,
+            count=self._size * self.stride,
+            multiple=accumulation * self.stride,
+            done=done - done % self.stride if self.period else done,
             lead_max=0 if is_exact else math.ceil(unmerged + in_blocks + RUN_SHARE_MAX * self.end),
             end=max(0, self.end),
             rate_share=self._rate_share(),
@@ -179,10 +179,10 @@ class StepNumbers(CounterClient):
 
     def _next_size(self, done: float, accumulation: int, num_workers: int) -> int:
         """Return the passes of the next block, given those that the run has done."""
-        engine, total = self._engine, self.end / self._stride
+        engine, total = self._engine, self.end / self.stride
         own, run = engine.view.tokens - self._at_start[1], engine.view.work_done - self._at_start[0]
         own_share = min(1.0, own / run) if own and run > 0 else 1 / num_workers
-        in_epoch = EPOCH_SHARE_MAX * self.period / self._stride or math.inf
+        in_epoch = EPOCH_SHARE_MAX * self.period / self.stride or math.inf
         near = own_share * min(DONE_SHARE_MAX * done, RUN_SHARE_MAX * total, in_epoch)
         size = min(max(2 * self._size, 2), max(self._size_min, near), BLOCK_MAX)
         return max(1, int(min(max(size, 2 * accumulation), own_share * REST_SHARE_MAX * (total - done))))
@@ -202,7 +202,7 @@ class StepNumbers(CounterClient):
         assert asked is not None
         if self._is_answer_stale:
             return False
-        self._block, self._lane = range(granted.first, granted.end, self._stride), granted.lane
+        self._block, self._lane = range(granted.first, granted.end, self.stride), granted.lane
         self._used = self._used.changed(serial=self._serial, first=0, end=0, lane=None, num_stripes=0)
         self.origin = granted.origin
         if granted.peer_rate_share is not None and self._block:

@@ -109,6 +109,15 @@ class Session:
     def await_peers(self) -> None:
         """Keep a loop that is about to end at `budget_reached` until the peers' work is merged or lost."""
 
+    def expect_peers(self, work_max: float) -> None:
+        """Have `drain` wait for the others to leave their loops too, unless the run's work passes `work_max`."""
+
+    def report_constraints(self) -> None:
+        """Tell the other workers that the script has constraints."""
+
+    def share_constraints(self, *, is_sure: bool, may_offer: bool) -> None:
+        """Give the run and all workers one final model that obeys them. See `ConstrainedModel.agree`."""
+
     def begin_validation(self) -> None:
         """Make the model compute with the global parameters."""
 

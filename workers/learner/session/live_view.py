@@ -31,6 +31,10 @@ def _best_loss(leader: Leader) -> float:
     return own if state is None or state.best_loss is None else min(own, state.best_loss)
 
 
+def _has_constraints(leader: Leader) -> bool:
+    return (state := leader.comm_thread.watch.state) is not None and state.has_constraints
+
+
 def _scaling(leader: Leader) -> tuple[float, float]:
     scaling = leader.comm_thread.watch.scaling
     return (1.0, 0.0) if scaling is None else (scaling.num_learners, scaling.peak_rate)
@@ -81,6 +85,8 @@ class LiveView:
     seconds_blocked = _computed(lambda leader: leader.own_progress.seconds_blocked)
     seconds_waited = _computed(lambda leader: leader.own_progress.seconds_waited)
     has_lost_broker = _computed(lambda leader: leader.executor.has_lost_broker())
+    has_constraints = _computed(_has_constraints)
+    is_at_rest = _computed(lambda leader: leader.run_progress.is_at_rest)
     has_left = _computed(lambda leader: leader.has_left)
     is_drained = _computed(lambda leader: leader.machine.is_drained)
     holds_final = _computed(lambda leader: leader.holds_final)

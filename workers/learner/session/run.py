@@ -9,11 +9,12 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any, cast
 
-from isles.proto.errors import ConfigError, ScriptError, UsageError
+from isles.proto.errors import ConfigError, PayloadError, RefusedError, ScriptError, UnreachableError, UsageError
 from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.session.base import Session
+from isles.workers.learner.session.constrained_model import ConstrainedModel
 from isles.workers.learner.session.join import Joiner
 from isles.workers.learner.session.leader import Leader
 from isles.workers.learner.session.live_view import LiveView, pack_view, unpack_view
@@ -39,6 +40,8 @@ class RunSession(Session):
         """`Learner.tokens` before `start`. A checkpoint replaces it."""
         self.metrics = MetricWindow(options.optimizers[0])
         self._counts_peers = True
+        self._constrained_versions: dict[int, int] | None = None
+        """On the leader: the versions that `share_constraints` has loaded."""
         self._identity: IdentityLock | None = None
         self._leader: Leader | None = None
         self._record: RunRecord | None = None
@@ -149,10 +152,46 @@ class RunSession(Session):
         if self._leader is not None:
             self._leader.request_shards(request)
 
+    def expect_peers(self, work_max: float) -> None:
+        if self._leader is not None:
+            self._leader.run_progress.peers_work_max = work_max
+
+    def report_constraints(self) -> None:
+        if self._leader is not None:
+            self._leader.comm_thread.has_constraints = True
+
+    def share_constraints(self, *, is_sure: bool, may_offer: bool) -> None:
+        def lead(_: list[Any]) -> None:
+            if fault := self._agree_on_constraints(is_sure=is_sure, may_offer=may_offer):
+                text = (
+                    "The script writes to its parameters after each step, but the run's final model may not obey "
+                    f"that constraint: {fault.rstrip('.')}. Apply it once more after the loop, and save there."
+                )
+                self.warn("weights.unconstrained", text)
+
+        self.access.swap_back()  # FSDP2 may hold whole parameters, which would hide the new ones
+        self.call("constraints", lead)
+
+    def _agree_on_constraints(self, *, is_sure: bool, may_offer: bool) -> str:
+        """Return why no model was agreed on, or an empty string."""
+        if not self.record.takes_constraints:
+            return "no single worker may replace the model of a run with private data, bounded influence or a task"
+        try:
+            self._constrained_versions = ConstrainedModel(self.leader).agree(is_sure=is_sure, may_offer=may_offer)
+        except (PayloadError, RefusedError, UnreachableError) as error:
+            return str(error)
+        return "" if self._constrained_versions else "no worker has applied it in a last pass"
+
     def begin_validation(self) -> None:
+        def lead(_: list[Any]) -> None:
+            if self._constrained_versions is None:
+                self.leader.begin_validation()
+            else:
+                self.leader.validation.begin(self.leader.run_progress, self._constrained_versions)
+
         if self.holds_final is None:
             self._check_active()
-        self.call("validation", lambda _: self.leader.begin_validation())
+        self.call("validation", lead)
 
     def end_validation(self) -> None:
         self.access.swap_back()

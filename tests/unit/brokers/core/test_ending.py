@@ -14,6 +14,8 @@ from isles.proto.messages import (
     AskStatus,
     AskVersion,
     Committed,
+    Constrain,
+    ConstrainedFragment,
     Done,
     Finish,
     Lease,
@@ -420,3 +422,60 @@ def test_finishing_keeps_an_end_from_lapsing(run, cause):
     run.restart()
     run.learner("late")
     assert (stored_reason(run), run.state.final_versions) == ("operator", (0, 0))
+
+
+def constrain(client, payload=b"constrained", final_versions=(1, 1), fragments=(1,), *, is_uploaded=True):
+    if is_uploaded:
+        client.send(Upload(blob=blob_of(payload)), payload)
+    blob = blob_of(payload)
+    parts = [ConstrainedFragment(fragment=one, parameters_digest=blob.digest, parameters=blob) for one in fragments]
+    return client.ask(Constrain(final_versions=final_versions, fragments=tuple(parts)))
+
+
+def with_constraints(run, name):
+    (client := run.learner(name)).ask(Progress(steps=1, has_constraints=True))
+    return client
+
+
+def test_the_first_constrained_model_is_final_until_the_budget_is_raised(final):
+    anna, boris = with_constraints(final, "anna"), final.learner("boris")
+    assert isinstance(constrain(anna), Done)
+    assert isinstance(constrain(boris, b"another mask"), Done)
+    final.restart()
+    assert (final.state.final_versions, final.state.is_constrained, final.state.has_constraints) == ((1, 2), True, True)
+    reply = final.learner("clara").ask(AskVersion(fragment=1, base_version=1))
+    assert (reply.snapshot.parameters, reply.updates) == (blob_of(b"constrained"), ())
+    assert (reply.head.constrained_by, reply.head.tokens_total, reply.head.is_retained) == ("anna", 1000, True)
+    final.raise_budget(tokens=2000)
+    assert not final.state.is_constrained
+
+
+@pytest.mark.parametrize(
+    "fault", [{"final_versions": (1, 0)}, {"fragments": (0, 0)}, {"fragments": (2,)}, {"is_uploaded": False}]
+)
+def test_an_invalid_constrained_model_changes_nothing(final, fault):
+    assert constrain(with_constraints(final, "anna"), **fault).code == "broken-rule"
+    assert (final.state.final_versions, final.state.is_constrained) == ((1, 1), False)
+
+
+def test_a_model_that_is_not_final_cannot_be_replaced(run):
+    assert constrain(with_constraints(run, "anna"), final_versions=()).code == "broken-rule"
+
+
+def test_no_worker_replaces_the_model_under_bounded_influence(final):
+    record = ledger.run_record(final.broker.index)
+    bounded = record.with_sync(record.sync.model_copy(update={"bounded_influence": True}))
+    ledger.put_run_record(final.broker.index, bounded)
+    final.restart()
+    assert "no worker may replace" in constrain(with_constraints(final, "anna")).text
+
+
+def test_a_run_is_at_rest_once_all_workers_have_drained_and_their_work_is_merged(run):
+    anna, boris = run.learner("anna"), run.learner("boris")
+    drained(anna)
+    assert not anna.ask(AskHeads()).is_at_rest
+    run.offer(boris)
+    drained(boris)
+    assert not anna.ask(AskHeads()).is_at_rest
+    run.merge()
+    assert anna.ask(AskHeads()).is_at_rest

@@ -40,6 +40,27 @@ def test_a_save_in_the_last_pass_holds_the_weights_from_before(kind):
     assert not torch.equal(model[0].weight, before["0.weight"])
 
 
+@pytest.mark.parametrize("is_hook", [False, True])
+def test_a_constraint_after_one_optimizers_step_outlasts_that_of_another(is_hook):
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    optimizers = [torch.optim.SGD(one.parameters(), 0.1) for one in model]
+    expected = copy.deepcopy(model.state_dict())
+    expected["0.weight"].clamp_(-0.01, 0.01)
+
+    def clip(*_):
+        model[0].weight.data.clamp_(-0.01, 0.01)
+
+    if is_hook:
+        optimizers[0].register_step_post_hook(clip)
+    with unchanged(model, optimizers):
+        model(torch.randn(8, 2)).sum().backward()
+        optimizers[0].step()
+        if not is_hook:
+            clip()
+        optimizers[1].step()
+    torch.testing.assert_close(model.state_dict(), expected, rtol=0, atol=0)
+
+
 class Sign(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self):
