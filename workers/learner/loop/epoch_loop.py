@@ -51,6 +51,8 @@ class EpochLoop(RunLoop):
         self._batch, self._count = Batch(0, 0, engine.view.work_done, 0), 0
         """The present batch, and how many this worker has begun in the epoch."""
         self._num_rollbacks = len(engine.record.rollbacks)
+        self._num_last_passes = 0
+        """The batches that this worker has got after its own in the last epoch, for the script's constraints."""
         self._has_batches = self._is_pass_open = self._is_enumerated = self._stops_by_itself = False
         """The last two say that the script uses `Learner.enumerate`, and that it reads no further than `len`."""
         self.stated_accumulation = loader.accumulation
@@ -124,7 +126,7 @@ class EpochLoop(RunLoop):
     def _end_unfinished_iteration(self) -> bool:
         """Return True if it has left no batch. Take a `break` in the last epoch for this worker's end, or refuse it."""
         self._end_open_pass()
-        if self._count and not self._has_batch():
+        if self._count and (self.is_over or not self._has_batch()):
             self._stops_by_itself = True
             self._end_batches()
             return True
@@ -155,8 +157,13 @@ class EpochLoop(RunLoop):
         """Yield one iteration of a shared loader. Of several, the first that is asked for a batch begins its pass."""
         if self.is_in_last_pass:
             self._move_schedulers()
-            yield next(own_loads(loader))
-            self._show_length(1)
+            for count, load in enumerate(own_loads(loader), 1):
+                yield load
+                if not self.needs_last_pass(count):
+                    break
+            if self._epoch == self.length.numbers[-1]:
+                self.share_constraints()
+            self._show_length(count)
             self.end_batches()
         elif self._has_batches:
             if not self._count:
@@ -183,6 +190,8 @@ class EpochLoop(RunLoop):
             raise ScriptError(refusal)
 
     def _load(self, loader: ScriptLoader, ordinal: int) -> Any:
+        if self._num_last_passes:
+            return next(own_loads(loader))()
         try:
             return self._rows.load(loader, ordinal)
         except Exception:
@@ -197,6 +206,10 @@ class EpochLoop(RunLoop):
         if not self._has_batches:
             return False
         if not self._await_batch():
+            if self._count and self._is_last_sweep and self.needs_last_pass(self._num_last_passes):
+                self.begin_last_pass()
+                self._count, self._num_last_passes = self._count + 1, self._num_last_passes + 1
+                return True
             self._end_batches()
             return False
         before, self._batch, passes = self._batch, self._rows.take(self._count), self.passes
@@ -240,6 +253,8 @@ class EpochLoop(RunLoop):
         self._drop_rest()
         self.passes.is_cut |= self.passes.num_unstepped > 0
         self._show_length(self._count)
+        if self._num_last_passes:
+            self.share_constraints()
         if self.holds_final:  # the script may take another step, for leftover gradients
             self._guards.enter_context(undone_steps(self.engine.options.optimizers))
         self.end_batches()
