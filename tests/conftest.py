@@ -103,6 +103,18 @@ def _outlive_sigterm(leak_watch):  # noqa: F811 - the timers must end before the
         module.DEADLINE.cancel()
 
 
+class _Forgetful(set):
+    def add(self, _):
+        pass
+
+
+@pytest.fixture(autouse=True)
+def _learners_as_processes():
+    """Let a new learner in this process stand for a restarted worker, which may join a run that it has finished."""
+    if module := sys.modules.get("isles.workers.learner.session.repeated_join"):
+        module._LEFT = _Forgetful()
+
+
 @pytest.fixture(autouse=True)
 def _forget_compiled_code():
     """Reset torch.compile after a test that has used it: its limit of graphs for a function counts per process."""

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from isles.ops.cli.main import run as run_command
 from isles.proto.messages import AskHistory, RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run.record import Budget
@@ -115,6 +116,8 @@ def test_a_late_worker_takes_the_constrained_model_and_a_longer_run_goes_on_from
     later = train_steps(Script(loop_cluster, "c"), prune, 80)
     assert is_pruned(later)
     assert are_equal(later, exported(loop_cluster, script))
+    loop_cluster.close()
+    assert run_command(["replay", str(loop_cluster.folder)]) == 0
 
 
 def test_another_start_applies_the_constraints_if_the_workers_died_in_their_last_pass(loop_cluster, short_wait):

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from isles.workers.learner.checks.counted_rate import rate_writes
+from isles.workers.learner.checks.loop_source import callee, parts
 from isles.workers.learner.checks.rate_watch import INDEX_REMEDY
 from isles.workers.learner.checks.user_code import find_line, running_lines
 
@@ -48,16 +49,16 @@ def _called_rate_lines(loop: ast.For, indices: set[str], tree: ast.AST) -> list[
     functions = {one.name: one for one in ast.walk(tree) if isinstance(one, ast.FunctionDef)}
     lines = []
     for call in ast.walk(loop):
-        if isinstance(call, ast.Call) and (function := functions.get(_callee(call))):
+        if isinstance(call, ast.Call) and (function := functions.get(callee(call))):
             given = [*zip((one.arg for one in function.args.args if one.arg != "self"), call.args, strict=False)]
             given += [(one.arg or "", one.value) for one in call.keywords]
-            lines += _rate_lines(function, {name for name, value in given if _parts(value) & indices})
+            lines += _rate_lines(function, {name for name, value in given if parts(value) & indices})
     return lines
 
 
 def _rate_lines(scope: ast.AST, indices: set[str]) -> list[int]:
     indices = _derived(scope, indices)
-    return [one.lineno for one in rate_writes(list(ast.walk(scope))) if _parts(one.value) & indices]
+    return [one.lineno for one in rate_writes(list(ast.walk(scope))) if parts(one.value) & indices]
 
 
 def last_batch_save_lines(tree: ast.AST) -> list[int]:
@@ -65,37 +66,29 @@ def last_batch_save_lines(tree: ast.AST) -> list[int]:
         branch.lineno
         for loop, indices, lengths in _enumerations(tree)
         for branch in ast.walk(loop)
-        if isinstance(branch, ast.If) and "step" not in map(_callee, ast.walk(branch))  # which ends an accumulation
-        if any(_callee(one) == "state_dict" or "save" in _callee(one) for one in ast.walk(branch))
+        if isinstance(branch, ast.If) and "step" not in map(callee, ast.walk(branch))  # which ends an accumulation
+        if any(callee(one) == "state_dict" or "save" in callee(one) for one in ast.walk(branch))
         for test in ast.walk(branch.test)
         if isinstance(test, ast.Compare) and isinstance(test.ops[0], ast.Eq | ast.GtE)
-        if _parts(test) & indices and _parts(test) & lengths and "%" not in ast.unparse(test)
+        if parts(test) & indices and parts(test) & lengths and "%" not in ast.unparse(test)
     ]
 
 
 def _enumerations(tree: ast.AST) -> Iterator[tuple[ast.For, set[str], set[str]]]:
     """Yield each such loop, with the expressions that follow from its index, and those from the loader's length."""
     nodes = list(ast.walk(tree))
-    shares = [one for one in nodes if isinstance(one, ast.Assign) and _callee(one.value) == "share"]
+    shares = [one for one in nodes if isinstance(one, ast.Assign) and callee(one.value) == "share"]
     loaders = {ast.unparse(one.targets[0]) for one in shares}
     for loop in nodes:
         match loop:
             case ast.For(target=ast.Tuple([index, _]), iter=ast.Call(ast.Name("enumerate"))):
-                if _parts(loop.iter) & loaders:
+                if parts(loop.iter) & loaders:
                     lengths = _derived(tree, {f"len({one})" for one in loaders})
                     yield loop, _derived(loop, {ast.unparse(index)}), lengths
 
 
 def _derived(scope: ast.AST, known: set[str]) -> set[str]:
     for node in sorted((one for one in ast.walk(scope) if isinstance(one, ast.Assign)), key=lambda one: one.lineno):
-        if _parts(node.value) & known:
+        if parts(node.value) & known:
             known |= set(map(ast.unparse, node.targets))
     return known
-
-
-def _parts(node: ast.AST) -> set[str]:
-    return {ast.unparse(one) for one in ast.walk(node) if isinstance(one, ast.expr)}
-
-
-def _callee(node: ast.AST) -> str:
-    return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""

@@ -110,6 +110,17 @@ class SchedulerCheck(Check):
         return sorted({type(one).__name__ for one in found})
 
 
+def timm_refusal(rates: ScriptRates) -> str:
+    """Return why a loop over epochs cannot follow a scheduler of timm, or an empty string."""
+    if not (rates.is_hand_set and rates.other_timm_schedulers()):
+        return ""
+    gc.collect()  # it may be left over from an earlier phase of the script
+    return (names := ", ".join(sorted({type(one).__name__ for one in rates.other_timm_schedulers()}))) and (
+        f"The optimizer has a scheduler of timm that Learner was not given: {names}. It would follow only this "
+        "worker's epochs and steps. Write `Learner(model, optimizer, scheduler=scheduler)`, and keep your own calls."
+    )
+
+
 def _find_schedulers(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
     """Return the optimizers' schedulers. An optimizer has no reference to them, so the heap is searched."""
     return [

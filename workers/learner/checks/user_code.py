@@ -8,21 +8,37 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import Any, NamedTuple
 
 type Finder = Callable[[ast.AST], list[int]]
 """Returns the lines of a module that have some pattern."""
 
 
+class Fault(NamedTuple):
+    """A line to refuse. `text` says what it does, and what to write."""
+
+    line: int
+    text: str
+
+
 def find_line(finder: Finder, task: str = "") -> str:
     """Return the first line that `finder` finds as `file:line`, if any."""
+    return next((f"{path}:{line}" for path in _own_files(task) for line in _found(finder, path)), "")
+
+
+def find_fault(finder: Callable[[ast.AST], list[Fault]]) -> str:
+    """Return the first fault that `finder` finds in the script, after its `file:line`, if any."""
+    return next((f"{path}:{one.line} {one.text}" for path in _own_files("") for one in _found(finder, path)), "")
+
+
+def _own_files(task: str) -> Iterator[Path]:
     package = task.partition(":")[0].partition(".")[0] if ":" in task else ""
     is_script = _own_file(sys.modules.get("__main__")) is not None  # and not a program such as `isles worker`
     for name, module in sorted(sys.modules.copy().items()):
         top = name.partition(".")[0]
         is_wanted = top == package or (is_script and top != "isles")
-        if is_wanted and (path := _own_file(module)) and (line := _first_line(finder, path)):
-            return f"{path}:{line}"
-    return ""
+        if is_wanted and (path := _own_file(module)):
+            yield path
 
 
 def running_lines() -> Iterator[tuple[Path, ast.AST, int]]:
@@ -45,10 +61,10 @@ def _own_path(name: object) -> Path | None:
 
 
 @cache
-def _first_line(finder: Finder, path: Path) -> int:
+def _found(finder: Callable[[ast.AST], list[Any]], path: Path) -> list[Any]:
     with suppress(RecursionError):
-        return min(finder(tree), default=0) if (tree := _parse(path)) else 0
-    return 0
+        return sorted(finder(tree)) if (tree := _parse(path)) else []
+    return []
 
 
 @cache

@@ -37,7 +37,7 @@ class RunProgress:
         """Whether its step has waited at the budget, so that the further steps of a loop that goes on do not."""
         self.peers_work_max: float | None = None
         """Set if the script has left its loop early: the work at which the others have shown that they go on."""
-        self.is_at_rest = False
+        self.is_at_rest: bool = False
         """Whether they have left theirs too, and this worker has received all their work."""
         self._record = record
         self._session = session

@@ -13,9 +13,14 @@ from typing import Any, Final
 
 from isles.proto.errors import ScriptError, UnreachableError, UsageError
 from isles.proto.run.record import Scalar
+from isles.proto.run.strictness import CHECKS_0_16
 from isles.workers.learner.budget import BudgetDriver
 from isles.workers.learner.checks.counted_rate import counted_rate_refusal
 from isles.workers.learner.checks.rate_watch import RateWatch
+from isles.workers.learner.checks.schedulers import timm_refusal
+from isles.workers.learner.checks.step_counter import step_counter_faults
+from isles.workers.learner.checks.stored_length import stored_length_faults
+from isles.workers.learner.checks.user_code import find_fault
 from isles.workers.learner.data.leased_stream import LeasedStream
 from isles.workers.learner.engine import Engine
 from isles.workers.learner.loop.abandonment import is_unwinding, raise_in_caller, watch_caller
@@ -73,12 +78,16 @@ class RunLoop(ABC):
         self._guards = ExitStack()
         """Gives the schedulers, the optimizers and the loaders back to the script when the loop ends."""
         refusal = refusal or (counted_rate_refusal() if self.rates.is_hand_set else "")
+        newest_refusal = _newest_refusal(script, length)
+        refusal = refusal or newest_refusal
         task_settings = {**options.unsized_run.task_settings, **settings}
         new_run = replace(options.unsized_run, task_settings=task_settings, refusal=refusal)
         options.new_run = length.for_new_run(new_run, None if options.new_run is None else options.new_run.budget)
         script.start(has_passes=True)
         with engine.closing_on_error():
             self.length = length.in_run(engine.record)
+            if newest_refusal and engine.record.strictness >= CHECKS_0_16:
+                raise ScriptError(newest_refusal)
             is_hand_set = self.rates.is_hand_set
             self._watch = RateWatch(options.optimizers[0], script.schedulers.has_plateau) if is_hand_set else None
             self._saves = guard_saves(engine)
@@ -370,6 +379,15 @@ def describe_site(engine: Engine, loader: ScriptLoader) -> None:
             batch_size=hello.batch_size or loader.batch_size * num_ranks,
             tokens_per_epoch=loader.epoch_examples(num_ranks),
         )
+
+
+def _newest_refusal(script: ScriptDriver, length: Length) -> str:
+    """Return why the script may neither start a run nor join one of this release, or an empty string."""
+    refusal = find_fault(step_counter_faults)
+    if length.kind == "epochs":
+        is_divided = not script.engine.options.private_data  # otherwise a site reads all of its batches
+        refusal = refusal or (find_fault(stored_length_faults) if is_divided else "") or timm_refusal(script.rates)
+    return refusal
 
 
 def _no_step_error() -> ScriptError:

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from isles.proto.errors import ConfigError
+from isles.proto.run.strictness import CHECKS_0_16
 from isles.workers.learner.rates.called_schedulers import CalledScheduler, Place
 from isles.workers.learner.rates.driver import RateDriver, Run
 from isles.workers.learner.rates.schedulers import (
@@ -22,7 +23,12 @@ from isles.workers.learner.rates.schedulers import (
     rate_share,
     restore_rates,
 )
-from isles.workers.learner.rates.timm_schedulers import TimmScheduler, find_timm_schedulers, is_timm_scheduler
+from isles.workers.learner.rates.timm_schedulers import (
+    TimmScheduler,
+    find_timm_schedulers,
+    follows_position,
+    is_timm_scheduler,
+)
 
 OWN_STEPS: Final = "own"
 """The value of `scheduler_steps` with which the script steps its schedulers itself."""
@@ -127,11 +133,18 @@ class ScriptRates:
             scheduler.attach()
             hooks.callback(scheduler.detach)
             hooks.callback(restore_rates, scheduler.optimizer)
-        if self.is_hand_set and first_epoch is not None:  # the script need not pass those of timm
-            self.timm = [TimmScheduler(one, first_epoch) for one in find_timm_schedulers(self.optimizers)]
+        if self.is_hand_set and first_epoch is not None:
+            driven = list(filter(follows_position, self.given))
+            if self._run.record.strictness < CHECKS_0_16:  # such a run began without passing them, and keeps its rates
+                driven += self.other_timm_schedulers()
+            self.timm = [TimmScheduler(one, first_epoch) for one in driven]
             self._joining_readings *= not self.timm  # they give a worker that joins late its rate
             for timm in self.timm:
                 hooks.callback(timm.detach)
+
+    def other_timm_schedulers(self) -> list[Any]:
+        """Return the optimizers' schedulers of timm that the script has not passed."""
+        return [one for one in find_timm_schedulers(self.optimizers) if id(one) not in map(id, self.given)]
 
     def begin_epoch(self, epoch: int) -> None:
         for scheduler in self.timm:

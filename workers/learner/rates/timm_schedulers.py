@@ -17,14 +17,19 @@ def is_timm_scheduler(kind: type) -> bool:
     return any("step_update" in vars(base) and "update_groups" in vars(base) for base in type.mro(kind))
 
 
+def follows_position(scheduler: Any) -> bool:
+    """Return whether it is a scheduler of timm that goes by the epoch or step, and not by validations."""
+    return is_timm_scheduler(type(scheduler)) and not any(map(follows_metric, vars(scheduler).values()))
+
+
 def find_timm_schedulers(optimizers: Sequence[Optimizer]) -> list[Any]:
-    """Search the heap, since an optimizer has no reference to them. Leave out those that follow validations."""
+    """Search the heap for those that `follows_position` accepts, since an optimizer has no reference to them."""
     if not (marked := [one for one in optimizers if "initial_lr" in one.param_groups[0]]):
         return []
     objects = gc.get_objects()
     kinds = set(filter(is_timm_scheduler, {type(one) for one in objects if not issubclass(type(one), type)}))
     found = [one for one in objects if type(one) in kinds and any(one.optimizer is own for own in marked)]
-    return [one for one in found if not any(map(follows_metric, vars(one).values()))]
+    return list(filter(follows_position, found))
 
 
 class TimmScheduler:

@@ -79,6 +79,7 @@ from isles.workers.learner.session.checkpoint_schedule import checkpoint_seconds
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
+from isles.workers.learner.session.repeated_join import check_not_repeated
 from isles.workers.learner.session.saved_state import SavedState
 from isles.workers.learner.session.startup import default_log, open_ledger
 from isles.workers.learner.tensors.flat import FlatModel
@@ -186,7 +187,14 @@ class Joiner:
             self._join()
         except FencedError:
             raise
-        except (ConfigError, RefusedError, ManifestError, ManifestMismatchError, UnreachableError) as error:
+        except (
+            ConfigError,
+            RefusedError,
+            ManifestError,
+            ManifestMismatchError,
+            ScriptError,
+            UnreachableError,
+        ) as error:
             # The broker may have admitted this learner already. Leave, so that no round waits for it.
             if self._session:
                 is_mismatch = isinstance(error, ManifestMismatchError)
@@ -221,6 +229,7 @@ class Joiner:
             self._wait_for_start(timer.left())
             welcome = self._say_hello()
         self.welcome, self.record = welcome, welcome.run_record
+        check_not_repeated(welcome, self.record, self.options)
         self._check(self.record)
         if welcome.sites_awaited:
             self._await_sites()

@@ -21,6 +21,7 @@ from isles.workers.learner.session.live_view import LiveView, pack_view, unpack_
 from isles.workers.learner.session.model_access import Lead, ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.ranks import GroupAccess
+from isles.workers.learner.session.repeated_join import note_leaving
 from isles.workers.learner.session.saved_state import SavedState
 from isles.workers.learner.session.startup import lock_identity
 from isles.workers.learner.sync.decay import join_ranks
@@ -221,6 +222,8 @@ class RunSession(Session):
         if not self.has_left:
             unstorable = self._call_on_model("load_final_weights" if is_final_wanted else "drain", lead)
             self.access.end_training()
+            if self._leader is not None and not self.access.stop_requested:
+                note_leaving(self._leader.store, self._options)
             if unstorable:  # only now, when all ranks know that they have left
                 raise ConfigError(unstorable)
         return self.view.is_drained

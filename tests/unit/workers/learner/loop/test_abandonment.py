@@ -4,7 +4,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from isles.workers.learner.loop.abandonment import is_unwinding, watch_caller
+from isles.workers.learner.loop.abandonment import is_unwinding, raise_in_caller, watch_caller
 
 
 def fail():
@@ -78,3 +78,18 @@ def test_only_an_exception_that_leaves_the_loop_is_a_crash(script):
     with suppress(KeyError):
         script(loop)
     assert answers == [script in CRASHES]
+
+
+@pytest.mark.parametrize("script", [left, left_from_a_handler])
+def test_an_error_of_a_closing_loop_is_raised_once_by_the_function_that_has_left_it(script):
+    def loop():
+        watch_caller()
+        try:
+            yield
+        except GeneratorExit:
+            raise_in_caller(ValueError("refused"))
+            raise
+
+    with pytest.raises(ValueError, match="refused"):
+        script(loop)
+    script(lambda: [0])
