@@ -374,7 +374,7 @@ def test_a_scheduler_of_timm_keeps_its_unit_when_the_last_epoch_repeats_lost_ste
 @pytest.mark.in_ci("next epoch-whole", "this epoch-shared", "update-whole")
 def test_a_scheduler_of_timm_has_the_rates_of_one_machine_also_after_a_restart(loop_cluster, kind, is_shared):
     def run(script, stop=8):
-        scheduler, rates = script.scheduler or TimmLike(script.optimizer, is_by_epoch=True), []
+        scheduler, rates = script.scheduler, []
         data = script.learner.share(loader(80)) if is_shared else loader(80, shuffle=True)
         with suppress(KeyError):
             for epoch in script.learner.epochs(8):
@@ -389,7 +389,9 @@ def test_a_scheduler_of_timm_has_the_rates_of_one_machine_also_after_a_restart(l
         assert type(scheduler) is TimmLike
         return rates
 
-    make = (lambda one: TimmLike(one, is_by_epoch=False)) if kind == "update" else None
+    def make(optimizer):
+        return TimmLike(optimizer, is_by_epoch=kind != "update")
+
     first, second = run(Script(loop_cluster, "a", make), 3), run(Script(loop_cluster, "a", make))
     assert second[0][0] > 0
     for rates in (first, second):
