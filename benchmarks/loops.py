@@ -1,4 +1,4 @@
-"""Time the three loops of `Learner`, with short and long epochs, on loopback and on a link of 80 ms.
+"""Time the two loops of `Learner`, with short and long epochs, on loopback and on a link of 80 ms.
 
     .venv/bin/python -P benchmarks/loops.py [--epoch-batches 10 80] [--round-trip-ms 0 80] [--steps 960] [--seeds 1]
 
@@ -32,7 +32,7 @@ from isles.ops.chaos import proxy
 from isles.ops.chaos.scheduler import LinkShape
 from isles.proto.transport.address import Address
 
-LOOPS: Final = ("steps", "share", "whole epochs")
+LOOPS: Final = ("steps", "share")
 NAMES: Final = ("a", "b", "c", "d")
 BATCH_SIZE, FEATURES, RATE, STEP_SECONDS = 32, 16, 0.01, 0.06
 
@@ -54,8 +54,7 @@ class Result(NamedTuple):
 def batches(case: Case, learner: Learner, rows: TensorDataset) -> Iterator[Any]:
     if case.loop == "steps":
         return (rows[torch.randint(len(rows), (BATCH_SIZE,))] for _ in learner.steps(case.num_steps))
-    loader = DataLoader(rows, BATCH_SIZE, shuffle=True)
-    shared = learner.share(loader) if case.loop == "share" else loader
+    shared = learner.share(DataLoader(rows, BATCH_SIZE, shuffle=True))
     return (batch for _ in learner.epochs(case.num_steps // case.epoch_batches) for batch in shared)
 
 
@@ -75,7 +74,7 @@ def train(case: Case, name: str, address: str, barrier: Barrier) -> Result:
         nn.functional.mse_loss(model(x), y).backward()
         time.sleep(max(0.0, begun + STEP_SECONDS - time.monotonic()))
         spans.append((begun, time.monotonic() - begun))
-        optimizer.step()  # whole epochs synchronise in it
+        optimizer.step()
         optimizer.zero_grad()
     loss = nn.functional.mse_loss(model(inputs), rows.tensors[1]).item()
     return Result(spans[0][0], time.monotonic(), sum(seconds for _, seconds in spans), loss)

@@ -28,6 +28,11 @@ def migrate(record: Any) -> Any:
     return migrated
 
 
+def migrate_unit(unit: Any) -> Any:
+    """Return today's word for a stored unit. Without `share`, 0.15.0 counted a million for each epoch."""
+    return "tokens" if unit == "microepochs" else unit
+
+
 def multiplied_weight_decay(record: dict[str, Any]) -> bool:
     """Return whether an earlier release's record is of a run whose outer step multiplied the weight decay."""
     return AUTO_OUTER_STEP in record.get("features", ()) and not record.get("separates_decay")

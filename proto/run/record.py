@@ -47,7 +47,7 @@ from isles.proto.run.budget_cuts import (
 from isles.proto.run.codec_names import CodecName
 from isles.proto.run.features import AUTO_INTERVAL, PRIVATE_SITES, STEP_SCALING
 from isles.proto.run.ids import Digest, Name, Version
-from isles.proto.run.migration import RENAMED_SYNC, migrate
+from isles.proto.run.migration import RENAMED_SYNC, migrate, migrate_unit
 from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.digests import digest_of
@@ -507,7 +507,7 @@ Fingerprints = Annotated[dict[_FingerprintText, _FingerprintText], Field(max_len
 """Values by name that workers must share. Only names that both sides state are compared."""
 
 
-TokenUnit = Literal["tokens", "examples", "steps", "microepochs"]
+TokenUnit = Annotated[Literal["tokens", "examples", "steps"], BeforeValidator(migrate_unit)]
 """The unit of a run's counts of tokens. It only chooses the word that people read."""
 
 

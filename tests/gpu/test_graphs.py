@@ -88,7 +88,7 @@ class Script:
 
 @pytest.mark.parametrize(
     ("loop", "captured_at"),
-    [("steps", None), ("steps", 5), ("epochs", None), ("whole", None), ("whole", 5), ("step", 5)],
+    [("steps", None), ("steps", 5), ("epochs", None), ("epochs", 5), ("step", 5)],
 )
 def test_a_loop_counts_each_replay_and_ends_on_the_final_weights(make_cluster, loop, captured_at):  # noqa: F811
     cluster, script, num_passes = make_cluster(), Script(), 0
@@ -101,15 +101,11 @@ def test_a_loop_counts_each_replay_and_ends_on_the_final_weights(make_cluster, l
         script.rate.fill_(RATE * min(1, num_passes / 4))
         graph = capture(script.train) if num_passes == captured_at else graph
         graph.replay() if graph else script.train()
-        num_passes += 1 + (loop == "whole" and num_passes == captured_at)  # it also counts the capture's warm-up step
+        num_passes += 1
         return script.state()
 
     if loop == "steps":
         saved = [train() for _ in learner.steps(24)][-1]
-    elif loop == "whole":
-        for epoch in learner.epochs(2):
-            while num_passes < 12 * (epoch + 1):
-                saved = train()
     elif loop == "epochs":
         loader = learner.share(DataLoader(range(24), 2))
         for _ in learner.epochs(2):

@@ -39,7 +39,6 @@ for epoch in learner.epochs(3):
         train(learner.step_number)
     note("saved")
 """
-WHOLE = EPOCHS.replace("learner.share(", "(").replace("step_number", "step_number + 1")
 OWN_LOOP = """
 with Learner(model, optimizer, budget=Budget(tokens=900), checkpoint_dir=sys.argv[1] + "s") as one:
     while not one.budget_reached:
@@ -75,10 +74,9 @@ def plan(project, capsys):
     [
         pytest.param(STEPS, 12, 1, marks=pytest.mark.soak),
         (EPOCHS, 120, 4),
-        (WHOLE, 3_000_000, 100_000),
         pytest.param(OWN_LOOP, 900, 100, marks=pytest.mark.soak),
     ],
-    ids=["steps", "epochs", "whole epochs", "own loop"],
+    ids=["steps", "epochs", "own loop"],
 )
 def test_a_script_is_timed_without_its_first_step_its_saves_or_its_files(plan, project, loop, budget, per_step):
     (project / "train.py").write_text(HEAD + loop)

@@ -99,12 +99,6 @@ def default_seed() -> int:
     return _read("run", RunSettings, "seed").seed
 
 
-def expected_workers() -> int:
-    """Return the number of workers that the launcher has started, or else 1."""
-    settings = _read("run", RunSettings, "learners")
-    return settings.learners if settings.model_fields_set else 1
-
-
 def default_run() -> str:
     """Return the environment's run name, or an empty string if it sets none."""
     settings = _read("run", RunSettings, "id")

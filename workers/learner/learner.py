@@ -56,7 +56,6 @@ from isles.workers.learner.loop.script_loader import ScriptLoader
 from isles.workers.learner.loop.script_saves import guard_saves
 from isles.workers.learner.loop.shared_loader import SharedLoader
 from isles.workers.learner.loop.step_loop import StepLoop
-from isles.workers.learner.loop.whole_epochs import WholeEpochLoop
 from isles.workers.learner.optimizers.inner import as_optimizers
 from isles.workers.learner.privacy.budget import PrivacyBudget
 from isles.workers.learner.privacy.guard import PrivacyGuard
@@ -301,7 +300,7 @@ class Learner:
         self.engine = Engine(options, signals)
         """For the callbacks and the built-in trainer, which drive it themselves. Not a part of the public API."""
         self._script = ScriptDriver(self.engine, rates)
-        self._loop: StepLoop | EpochLoop | WholeEpochLoop | AloneLoop | None = None
+        self._loop: StepLoop | EpochLoop | AloneLoop | None = None
         self._shared: ScriptLoader | None = None
 
     # ------------------------------------------------------------------------------------------------------------ loops
@@ -331,16 +330,14 @@ class Learner:
         return self._begin_loop("steps", numbers)
 
     def epochs(self, start: int, stop: int | None = None, /) -> Iterable[int]:
-        """Join the run, and return this worker's epochs of `range(start, stop)`. The range sets the run's budget.
+        """Join the run, and return the epochs of `range(start, stop)`. The range sets the run's budget.
 
-        Without `share`, each epoch goes to one worker, which runs it as one machine would, with any loader. The worker
-        synchronises at the end of each `optimizer.step()`. That needs three epochs or more for each worker.
-
-        After `share`, iterate over its loader once in each epoch. The workers divide each epoch, and none waits for
-        another until the last one. A worker that has no batch in that gets a single one, which changes nothing.
+        Call `share` first, and iterate over its loader once in each epoch. The workers divide each epoch, and none
+        waits for another until the last one. A worker without a batch in an epoch gets one that changes nothing.
 
         The code after the last epoch's batches sees the run's final weights, and so does that after the loop. A worker
-        that starts late skips the finished epochs. `break` and exceptions act as in `steps`.
+        that starts late or falls far behind skips epochs, but only those that another has run to their end. `break`
+        and exceptions act as in `steps`.
 
         Args:
             start: The number of epochs or, with `stop`, the first one.
@@ -351,8 +348,7 @@ class Learner:
 
         Raises:
             UsageError: If the shared loader is a stream. Also raises what `steps` raises.
-            ScriptError: If the script needs `share`: for few epochs, private data, optimizer steps that cannot be seen,
-                or a change of the training that would reach only one worker.
+            ScriptError: If `share` was not called.
         """
         numbers = range(start) if stop is None else range(start, stop)
         return self._begin_loop("epochs", numbers)
@@ -367,8 +363,9 @@ class Learner:
         In `epochs`, its length after this worker's batches is their number, so that a mean over it is right.
 
         Args:
-            loader: A `DataLoader`, or a wrapper around one, such as those of Accelerate and timm. With `steps`, its
-                data set may be an `IterableDataset` of the datasets library.
+            loader: A `DataLoader`, or a wrapper around one, such as those of Accelerate, Fabric and timm. With `steps`,
+                its data set may be an `IterableDataset` of the datasets library. Or a sequence with one item for each
+                batch, such as a list or `range(0, rows, size)`, or any other iterable with a length.
 
         Raises:
             UsageError: If the worker was started, `loader` is of another kind, or one of several is a stream.
@@ -850,17 +847,21 @@ class Learner:
         self.engine.check_not_started(f"learner.{kind} joins the run itself, so remove `with` or `start()`.")
         if self.engine.options.privacy is not None:
             raise UsageError(f"learner.{kind} does not support privacy=. Call learner.step in your own loop.")
+        if kind == "epochs" and self._shared is None:
+            raise ScriptError(
+                "learner.epochs divides each epoch's batches among the workers, but nothing is shared. Add "
+                "`loader = learner.share(loader)` before the loop. It also takes a list of batches, or a range: "
+                "`starts = learner.share(range(0, rows, size))`. If an epoch is a single step, use learner.steps."
+            )
         if self.engine.options.is_alone:
             self._loop = AloneLoop(self._script, kind, numbers, self._shared)
-        elif kind == "steps":
-            self._loop = StepLoop(self._script, numbers, self._shared)
-        elif self._shared is None:
-            self._loop = WholeEpochLoop(self._script, numbers)
-        else:
+        elif kind == "epochs" and self._shared is not None:
             self._loop = EpochLoop(self._script, numbers, self._shared)
+        else:
+            self._loop = StepLoop(self._script, numbers, self._shared)
         return self._loop
 
-    def _running_loop(self, member: str) -> StepLoop | EpochLoop | WholeEpochLoop | AloneLoop:
+    def _running_loop(self, member: str) -> StepLoop | EpochLoop | AloneLoop:
         if self._loop is None:
             raise UsageError(f"learner.{member} belongs to a loop over learner.steps or learner.epochs. Start one.")
         return self._loop

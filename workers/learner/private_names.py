@@ -75,7 +75,6 @@ MEMBERS: Final = {
     "local_tensor_of": "torch:_local_tensor",
     "loss_scale_of": "torch:_scale",
     "milestones_of": "torch:_milestones",
-    "num_yielded_of": "torch:_num_yielded",
     "root_mesh_of": "torch:_root_mesh",
     "schedulers_of": "torch:_schedulers",
     "schema_of": "torch:_schema",

@@ -36,7 +36,7 @@ else:
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.01, 204)
 learner = Learner(model, optimizer, scheduler=scheduler, ema=average, checkpoint_seconds=0.1)
-loader = loader if loop == "whole" else learner.share(loader)
+loader = learner.share(loader)
 seen = []
 
 
@@ -88,7 +88,6 @@ distributed.destroy_process_group()
     ("loop", "parallel", "workers"),
     [
         pytest.param("epochs", "ddp", 1, marks=pytest.mark.long),
-        pytest.param("whole", "ddp", 1, marks=pytest.mark.soak),
         pytest.param("steps", "fsdp", 1, marks=pytest.mark.soak),
         pytest.param("epochs", "fsdp", 2, marks=pytest.mark.soak),
     ],

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Generator, Iterator
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -31,7 +30,10 @@ class EpochLoop(RunLoop):
         engine = script.engine
         if not loader.is_sized:
             what = "A stream" if loader.is_stream else "The loader's sampler"
-            raise UsageError(f"{what} has no known length, so learner.epochs cannot count it. Use learner.steps.")
+            raise UsageError(
+                f"{what} has no known length, so learner.epochs cannot count it. Use learner.steps, or share "
+                "`range(batches_in_an_epoch)` instead, and take the loader's next batch for each of its numbers."
+            )
         if not len(loader.original):
             raise UsageError("The shared loader has no batch. Lower the batch size, or unset drop_last.")
         if len(lengths := {len(one.original) for one in loader.group}) > 1:
@@ -56,11 +58,11 @@ class EpochLoop(RunLoop):
         self._guards.callback(self._show_length, 0)
         with engine.closing_on_error():
             readers = divide(engine, loader) if engine.has_shared_data and not engine.view.is_finished else {}
+        if engine.has_shared_data:  # the run may count an epoch by another loader, or in the unit of an earlier release
+            examples = self.length.work
         if readers:
             if self._watch is not None:
                 self._watch.has_divided_epochs = engine.record.has_stricter_checks
-            examples = engine.record.stretch_tokens or examples
-            self.length = replace(self.length, work=examples)
             num_slots = int(engine.record.task_settings.get(SLOTS) or self._num_batches)
         else:
             self._num_batches = len(loader.original)

@@ -14,8 +14,6 @@ LOOP: Final = "script_loop"
 FIRST: Final = "script_loop_first"
 STOP: Final = "script_loop_stop"
 
-EPOCH_WORK: Final = 1_000_000
-"""The work of a whole epoch. A run needs its budget before any worker has counted an epoch's steps."""
 ROUNDING: Final = 1e-6
 """Added before a number is rounded down, so that a rounding error does not lose one."""
 
@@ -27,9 +25,7 @@ class Length:
     kind: Literal["steps", "epochs"]
     numbers: range
     work: int = 1
-    """What each number counts for in the budget: one step, the examples of an epoch, or `EPOCH_WORK`."""
-    is_whole: bool = False
-    """Whether each epoch goes to one worker."""
+    """What each number counts for in the budget: one step, or the examples of an epoch."""
 
     def __post_init__(self) -> None:
         if (self.numbers.stop - self.numbers.start) * self.work > BUDGET_MAX:
@@ -41,7 +37,7 @@ class Length:
     def for_new_run(self, new_run: NewRun, given: Budget | None) -> NewRun:
         """Give a new run this length, or a refusal. `given` is the budget from the arguments or the environment."""
         total, numbers = len(self.numbers) * self.work, self.numbers
-        unit: TokenUnit = "steps" if self.kind == "steps" else "microepochs" if self.is_whole else "examples"
+        unit: TokenUnit = "steps" if self.kind == "steps" else "examples"
         refusal = new_run.refusal
         if len(numbers) < (2 if self.kind == "steps" else 1):
             refusal = f"{self._call} leaves nothing to train on. Give the loop more {self.kind}."
@@ -72,12 +68,7 @@ class Length:
                 f"Run {record.run} began with {began}, so learner.{self.kind} cannot continue it. Keep the earlier "
                 "loop, or start a new run."
             )
-        if self.is_whole != (record.token_unit == "microepochs"):
-            raise ScriptError(
-                f"Run {record.run} began {'with' if self.is_whole else 'without'} learner.share, so it counts its "
-                "epochs in another way. Keep the earlier loop, or start a new run."
-            )
-        work = (record.tokens_per_epoch if self.kind == "epochs" else 0) or self.work
+        work = (record.tokens_per_epoch or record.stretch_tokens if self.kind == "epochs" else 0) or self.work
         whole = replace(self, numbers=range(int(settings[FIRST] or 0), self.numbers.stop), work=work)
         wanted = Budget(tokens=max(1, len(whole.numbers) * work))
         if self.numbers.stop != settings[STOP] and wanted not in (record.budget, *record.past_budgets):

@@ -1,9 +1,11 @@
 """Look into the loader that a script shares, and copy its wrapper."""
 
-from collections.abc import Iterable, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Any, cast
 
-from torch.utils.data import DataLoader, IterableDataset
+from numpy import ndarray
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from isles.proto.errors import UsageError
 from isles.workers.learner.data.batch_rules import BatchRule
@@ -12,10 +14,13 @@ from isles.workers.learner.randomness.reshuffling import samplers_of
 
 
 class ScriptLoader:
-    """A `DataLoader`, or a wrapper that holds one and passes its batches on, as those of Accelerate and timm do."""
+    """What a script has shared.
+
+    That is a `DataLoader`, or a wrapper that holds one and passes its batches on, as those of Accelerate and timm do.
+    A sequence of batches gets a `DataLoader` over its items. Of any other iterable, only the length is known.
+    """
 
     def __init__(self, original: Any) -> None:
-        self.original = original
         self.group = [self]
         """In the first shared loader, all of them."""
         self.shown_length = 0
@@ -24,14 +29,15 @@ class ScriptLoader:
         """Whether the script is still at work on the last of those batches."""
         self.num_last_batches = 0
         """How many of this worker's batches in the epoch were the loader's last one, which may be short."""
+        self.look_into(original)
+
+    def look_into(self, original: Any) -> None:
+        """Describe the script's loader, or the wrapper that has taken its place."""
+        self.original = original
         held = [name for name, one in getattr(original, "__dict__", {}).items() if isinstance(one, DataLoader)]
         self._attribute = held[0] if len(held) == 1 else ""
-        if not (self._attribute or isinstance(original, DataLoader)):
-            raise UsageError(
-                f"learner.share takes a DataLoader, or a wrapper around one, and not a {type(original).__name__}. "
-                "Share the loader before you pass it to functions such as cycle or tqdm."
-            )
-        self.base: DataLoader[Any] = getattr(original, self._attribute) if self._attribute else original
+        self._is_opaque = not (self._attribute or isinstance(original, DataLoader | Sequence | Tensor | ndarray))
+        self.base: DataLoader[Any] = getattr(original, self._attribute) if self._attribute else _as_loader(original)
         self.is_stream = isinstance(self.base.dataset, IterableDataset)
         self.is_dispatched = is_from("accelerate", "DataLoaderDispatcher", original)
         """Whether the first rank loads the batches of all ranks."""
@@ -78,7 +84,7 @@ class ScriptLoader:
     def is_divisible(self) -> bool:
         """Whether a copy of the loader can load some of its batches."""
         is_plain = type(self.base).__iter__ is DataLoader.__iter__ and self.base.in_order
-        return is_plain and self.is_sized and not self.is_dispatched
+        return is_plain and self.is_sized and not (self.is_dispatched or self._is_opaque)
 
     @property
     def reads_rows_once(self) -> bool:
@@ -97,3 +103,23 @@ class ScriptLoader:
         wrapper = object.__new__(type(self.original))  # Accelerate's `__class__` misleads `copy`
         vars(wrapper).update(vars(self.original), **{self._attribute: base})
         return cast(Iterable[Any], wrapper)
+
+
+def _as_loader(batches: Any) -> DataLoader[Any]:
+    if isinstance(batches, DataLoader):
+        return batches
+    is_batches = isinstance(batches, Iterable) and isinstance(batches, Sized)
+    is_rows = isinstance(batches, Dataset) or is_from("datasets", "Dataset", batches)
+    if not is_batches or is_rows or isinstance(batches, Iterator | Mapping | str | bytes):
+        raise UsageError(
+            "learner.share takes a DataLoader, a wrapper around one, or a sequence of batches such as a list or "
+            f"`range(0, rows, size)`, and not a {type(batches).__name__}. Share the loader before you pass it to "
+            "functions such as cycle or tqdm."
+        )
+    if isinstance(batches, list | tuple) and any(isinstance(one, DataLoader) for one in batches):
+        raise UsageError(f"learner.share got a {type(batches).__name__} of loaders. Share each of them on its own.")
+    return DataLoader(cast(Dataset[Any], batches), batch_size=None, collate_fn=_unchanged)
+
+
+def _unchanged[T](batch: T) -> T:
+    return batch

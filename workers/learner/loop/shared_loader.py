@@ -43,6 +43,12 @@ class SharedLoader:
     def __iter__(self) -> Iterator[Any]:
         return _Batches(self._loads(), self)
 
+    def __getitem__(self, index: Any) -> Any:
+        return self.script_loader.original[index]
+
+    def __setitem__(self, index: Any, batch: Any) -> None:
+        self.script_loader.original[index] = batch
+
     def _loads(self) -> Iterator[Load]:
         loader = self.script_loader
         if not torch.is_grad_enabled():

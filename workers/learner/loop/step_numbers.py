@@ -29,47 +29,25 @@ type RateShare = Callable[[], float | None]
 type OnPeerRate = Callable[[float | None, float], None]
 
 
-class CounterClient:
-    """One worker's requests to the broker's counter, of which one at a time is open.
-
-    Args:
-        engine: A started worker.
-        rate_share: Returns the field of `AskSteps`.
-        on_peer_rate: Called with this worker's `rate_share` at a request, and the other worker's in the answer.
-    """
-
-    def __init__(self, engine: Engine, rate_share: RateShare, on_peer_rate: OnPeerRate) -> None:
-        self._engine, self._rate_share, self._on_peer_rate = engine, rate_share, on_peer_rate
-        self._used = StepsUsed(num_rollbacks=len(engine.record.rollbacks))
-        self._asked: AskSteps | None = None
-        self._serial, self._goes_back = 0, False
-
-    def go_back(self) -> None:
-        """Have the numbers of lost work given out again."""
-        self._goes_back = True
-
-    def _answer(self) -> StepsGranted | None:
-        serial, fields = self._engine.view.step_block or (0, {})
-        return StepsGranted(**fields) if serial == self._serial else None
-
-    def _report_used(self, used: StepsUsed) -> None:
-        self._used = used
-        if self._engine.is_leader:
-            self._engine.parts.comm_thread.steps_used = used
-
-
-class StepNumbers(CounterClient):
+class StepNumbers:
     """One worker's blocks. A number is an amount of the run's work, times `scale`.
 
     Args:
+        engine: A started worker.
         stride: The numbers that one pass takes.
         scale: Numbers for each unit of the budget. It is near 1, and makes up for the rounding of `stride`.
+        rate_share: Returns the field of `AskSteps`.
+        on_peer_rate: Called with this worker's `rate_share` at a request, and the other worker's in the answer.
     """
 
     def __init__(
         self, engine: Engine, stride: int, scale: float, rate_share: RateShare, on_peer_rate: OnPeerRate
     ) -> None:
-        super().__init__(engine, rate_share, on_peer_rate)
+        self._engine, self._rate_share, self._on_peer_rate = engine, rate_share, on_peer_rate
+        self._used = StepsUsed(num_rollbacks=len(engine.record.rollbacks))
+        self._asked: AskSteps | None = None
+        """The open request. There is one at a time."""
+        self._serial, self._goes_back = 0, False
         self._stride, self._scale = stride, scale
         self.period = 0
         """The numbers in an epoch, if they name its batches. The run's last number then trains too."""
@@ -121,6 +99,19 @@ class StepNumbers(CounterClient):
             self._block = self._block[1:]
             self._report(accumulation)
         return self._ahead[index]
+
+    def go_back(self) -> None:
+        """Have the numbers of lost work given out again."""
+        self._goes_back = True
+
+    def _answer(self) -> StepsGranted | None:
+        serial, fields = self._engine.view.step_block or (0, {})
+        return StepsGranted(**fields) if serial == self._serial else None
+
+    def _report_used(self, used: StepsUsed) -> None:
+        self._used = used
+        if self._engine.is_leader:
+            self._engine.parts.comm_thread.steps_used = used
 
     def _await_numbers(self, accumulation: int) -> bool:
         while not (self._block and self._block[0] < self.end):  # a lowered budget may end it early

@@ -2,7 +2,7 @@
 
 import math
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 from numbers import Real
@@ -52,7 +52,6 @@ class ScriptRates:
         """The schedulers with a length, and that length."""
         self.called: list[CalledScheduler] = []
         self.timm: list[TimmScheduler] = []
-        self.make_called: Callable[[Any, dict[DrivenScheduler, int]], CalledScheduler] = CalledScheduler
         self.is_cooling = False
         """Whether a cooldown lowers a rate that no scheduler with a length sets."""
         self._num_steps = math.lcm(*(count for _, count in self._counted))
@@ -74,7 +73,7 @@ class ScriptRates:
                 "learner.epochs."
             )
         targets: dict[DrivenScheduler, int] = {}
-        self.called = [self.make_called(one, targets) for one in self._uncounted if not is_alone]
+        self.called = [CalledScheduler(one, targets) for one in self._uncounted if not is_alone]
         self.driven = {DrivenScheduler(one, self._num_steps // count): count for one, count in self._counted}
         return next(iter(self.driven)).fingerprints(self._num_steps) if len(self.driven) == 1 else {}
 
