@@ -1205,6 +1205,8 @@ class StepsUsed(Part):
     num_rollbacks: Count = 0
     ahead: Annotated[tuple[tuple[Count, Count], ...], Field(max_length=AHEAD_MAX, fail_fast=True)] = ()
     """The numbers of each later pass whose batch it is loading. They are no longer in the rest of its block."""
+    epochs_ended: Count = 0
+    """Some worker has run each epoch before this one to the end of its code."""
 
 
 class Progress(Message):
@@ -1730,8 +1732,8 @@ class AskSteps(Message):
     """The end of the numbers."""
     rate_share: NotNegative | None = None
     """The script's present learning rate, divided by the one with which it created the optimizer."""
-    epoch_steps: Count = 0
-    """If the numbers are whole epochs: the optimizer steps of the longest one that the worker knows of."""
+    epoch: Count = 0
+    """The epoch in which `done` lies, counted from 0."""
     used: StepsUsed = StepsUsed()
     """An earlier block that the worker has not begun is given out again."""
     period: Count = 0
@@ -1746,8 +1748,8 @@ class StepsGranted(Message):
     end: Count
     peer_rate_share: NotNegative | None = None
     """The newest `rate_share` of a request, unless it was this worker's."""
-    epoch_steps: Count = 0
-    """The highest of all requests."""
+    epochs_ended: Count = 0
+    """The highest that a worker has reported in `StepsUsed`."""
     lane: Lane | None = None
     """For an outage before the next block."""
     origin: Count = 0
