@@ -224,6 +224,10 @@ class Engine:
                 "model. In fp16, the model may overflow: use bf16 or fp32 (`--precision`)."
             )
 
+    def forget_undone_steps(self) -> None:
+        """Report no weight decay for the optimizer steps since the last `step`, which the caller has undone."""
+        self._decay.forget()
+
     def flush(self, timeout_seconds: float = 0.0) -> bool:
         self._check_not_validating()
         with self._gate:

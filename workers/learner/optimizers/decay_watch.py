@@ -282,6 +282,11 @@ class DecayWatch:
         if may_refuse and not self._num_steps % CHECK_STEPS:
             self._check_unseen(progress())
 
+    def forget(self) -> None:
+        """Leave the steps since the last `take` out of the next one."""
+        for one in self._watched:
+            one.steps = []
+
     def take(self) -> StepDecay:
         """Return the decay to report since the last call, and plan the next steps. Call it on all ranks.
 
