@@ -6,6 +6,8 @@ over come next.
 
 The budget allows one pass for each number. Where numbers were repeated nevertheless, as many are skipped, so that the
 counter keeps up with the run. Lost work leaves passes to spare, which repeat the highest numbers.
+
+The counter also keeps how many epochs the workers have run to their end, since a worker may skip only those.
 """
 
 from typing import Final
@@ -48,7 +50,8 @@ class _Counter(BaseModel):
     rate_share: float | None = None
     rate_source: str = ""
     """The newest `rate_share` of a request, and the incarnation that sent it."""
-    epoch_steps: int = 0
+    epochs_ended: int | None = None
+    """See `StepsGranted`. None before the first request, and in a counter of release 0.15 or before."""
 
 
 class StepCounter:
@@ -65,6 +68,7 @@ class StepCounter:
         counter = self._read()
         if num_rollbacks != counter.num_rollbacks:
             counter.next, counter.returned, counter.holders, counter.num_rollbacks = ask.done, [], {}, num_rollbacks
+            counter.epochs_ended = ask.epoch
         if counter.origin is None:
             counter.origin = FreeNumbers(counter.returned, counter.next).num_given
             if ask.period:  # what is left of the unfinished epoch's numbers must cover all of its batches
@@ -74,6 +78,12 @@ class StepCounter:
                 counter.returned, counter.holders = [], {}
         free, is_exact = FreeNumbers(counter.returned, counter.next), not ask.lead_max
         used = ask.used if ask.used.num_rollbacks == num_rollbacks else StepsUsed(num_rollbacks=num_rollbacks)
+        if counter.epochs_ended is None:
+            for holder in counter.holders.values():  # of an earlier release, so they have all stopped
+                _release(free, holder, holder.used, has_left=False)
+            # Without `share`, release 0.15 gave out the epochs themselves. Any other counter has higher numbers.
+            counter.epochs_ended, counter.holders = min(ask.epoch, free.lowest(COUNT_MAX, [])[0]), {}
+        counter.epochs_ended = max(counter.epochs_ended, used.epochs_ended)
         if session.id in counter.holders and counter.holders[session.id].incarnation == session.incarnation:
             self._missed_at.pop(session.id, None)
             _take_back(free, counter.holders.pop(session.id), used)
@@ -94,7 +104,6 @@ class StepCounter:
         peer_rate_share = None if counter.rate_source == session.incarnation else counter.rate_share
         if ask.rate_share is not None:
             counter.rate_share, counter.rate_source = ask.rate_share, session.incarnation
-        counter.epoch_steps = max(counter.epoch_steps, ask.epoch_steps)
         self._write(counter, free)
         return StepsGranted(
             first=first,
@@ -102,7 +111,7 @@ class StepCounter:
             lane=lane,
             peer_rate_share=peer_rate_share,
             origin=counter.origin,
-            epoch_steps=counter.epoch_steps,
+            epochs_ended=counter.epochs_ended,
         )
 
     def leave(self, now: float) -> None:
@@ -120,17 +129,12 @@ class StepCounter:
             used = holder.used
             if session and session.steps_used and session.steps_used.num_rollbacks == counter.num_rollbacks:
                 used = max(used, session.steps_used, key=lambda one: (one.serial, one.num_stripes, one.last))
+                counter.epochs_ended = max(counter.epochs_ended or 0, session.steps_used.epochs_ended)
             missed_at = self._missed_at.pop(name, now)
             has_left = session is not None and session.has_left
             has_expired = name not in live and (is_exact or now - missed_at > self._silent_seconds)
             if has_left or has_expired or not self._membership.is_current(name, holder.incarnation):
-                _take_back(free, counter.holders.pop(name), used)
-                _remove_stripes(free, used)
-                for block in (*used.ahead, (used.first, used.end)):
-                    free.add(*block)
-                if not has_left:  # a worker may die before it has saved
-                    after = used.last + used.ahead[0][1] - used.ahead[0][0] if used.ahead else used.end
-                    free.add(used.last, after)
+                _release(free, counter.holders.pop(name), used, has_left=has_left)
                 continue
             if name not in live:
                 self._missed_at[name] = missed_at
@@ -161,6 +165,17 @@ def _take_back(free: FreeNumbers, holder: _Holder, used: StepsUsed) -> None:
     """Free a holder's last block, unless it has begun that."""
     if used.serial < holder.serial:
         free.add(*holder.block)
+
+
+def _release(free: FreeNumbers, holder: _Holder, used: StepsUsed, *, has_left: bool) -> None:
+    """Free all numbers that a worker which is gone has not used."""
+    _take_back(free, holder, used)
+    _remove_stripes(free, used)
+    for block in (*used.ahead, (used.first, used.end)):
+        free.add(*block)
+    if not has_left:  # a worker may die before it has saved
+        after = used.last + used.ahead[0][1] - used.ahead[0][0] if used.ahead else used.end
+        free.add(used.last, after)
 
 
 def _remove_stripes(free: FreeNumbers, used: StepsUsed) -> None:

@@ -55,6 +55,12 @@ class Script:
         self.update()
         return loss
 
+    @property
+    def is_training(self):
+        """Whether the present batch counts, unlike one that only stands in for an epoch's or follows the run's end."""
+        loop = self.learner._loop
+        return not (loop.is_in_last_pass or (hasattr(loop, "_batch") and loop._batch.is_spare))
+
     def state(self):
         return {name: one.clone() for name, one in self.model.state_dict().items() if one.is_floating_point()}
 

@@ -8,11 +8,12 @@ import torch
 from torch.optim import lr_scheduler as lr
 from torch.utils.data import WeightedRandomSampler
 
-from isles import Budget
+from isles import Budget, SyncSettings
 from isles.proto.errors import ScriptError
 from isles.proto.messages import Finish, RaiseBudget
+from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from support.loop_scripts import Script, are_equal, loader, together
-from support.wait import until
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("no_silence")]
 
@@ -26,7 +27,7 @@ def train(script, data, num_epochs, meet=lambda: None):
         for [rows] in shared:
             meet()
             script.train(rows)
-            if not script.learner._loop.is_in_last_pass:
+            if script.is_training:
                 epochs[-1][1].append(rows.tolist())
         state = script.state()
     return epochs, state
@@ -44,7 +45,8 @@ def test_each_epoch_trains_each_row_once_and_all_end_on_the_final_weights(loop_c
     assert set(counts.values()) == {1}
     assert len(counts) == 4 * num_rows
     assert all(2 <= len(batch) <= batch_size for epochs, _ in results for _, own in epochs for batch in own)
-    assert all(epochs[-1][0] == 3 and all(own for _, own in epochs[:-1]) for epochs, _ in results)
+    for epochs, _ in results:
+        assert [epoch for epoch, _ in epochs] == list(range(epochs[0][0], 4))
     assert are_equal(*(state for _, state in results))
     assert loop_cluster.status().token_unit == "examples"
 
@@ -64,6 +66,50 @@ def test_one_batch_of_all_rows_trains(loop_cluster):
     results = together([Script(loop_cluster, name) for name in "ab"], lambda one, _: train(one, loader(20, 64), 10))
     assert set(rows_by_epoch(results).values()) == {1}
     assert are_equal(*(state for _, state in results))
+
+
+@pytest.mark.parametrize("options", [{}, {"in_order": False}], ids=["divided", "own batches"])
+def test_every_worker_runs_every_epoch_although_it_has_batches_in_only_some(loop_cluster, monkeypatch, options):
+    monkeypatch.setattr("isles.workers.learner.loop.epoch_pace.LAG_SECONDS_MAX", WAIT_SECONDS)
+
+    def run(script, meet):
+        shared, seen = script.learner.share(loader(16, **options)), []
+        for epoch in script.learner.epochs(12):
+            meet()
+            seen.append(epoch)
+            for [rows] in shared:
+                before = script.state()
+                script.train(rows)
+                assert are_equal(before, script.state()) != script.is_training
+        return seen
+
+    scripts = [Script(loop_cluster, name) for name in "abc"]
+    assert together(scripts, run) == [list(range(12))] * 3
+    assert options or sum(script.learner.num_steps for script in scripts) == 24
+    assert are_equal(*(script.state() for script in scripts))
+
+
+def test_an_epoch_whose_last_code_was_killed_runs_again_although_its_work_is_merged(loop_cluster, monkeypatch):
+    script = Script(loop_cluster, sync=SyncSettings())
+    shared = script.learner.share(loader(80))
+    with suppress(KeyError):
+        for epoch in script.learner.epochs(4):
+            for [rows] in shared:
+                script.train(rows)
+            if epoch == 1:
+                until(lambda: script.learner.flush(0.01), "the merge")
+                raise KeyError
+    decayed = []
+    monkeypatch.setattr(DecayWatch, "_count", lambda _, steps, *__: decayed.extend(steps))
+    epochs, _ = train(Script(loop_cluster, sync=SyncSettings()), loader(80), 4)
+    assert [(epoch, len(own)) for epoch, own in epochs] == [(1, 0), (2, 10), (3, 10)]
+    assert len(decayed) == 20  # and not the step that was undone
+
+
+def test_epochs_without_share_are_refused_before_a_run_begins(loop_cluster):
+    with pytest.raises(ScriptError, match=r"Add `loader = learner\.share\(loader\)`"):
+        Script(loop_cluster).learner.epochs(9)
+    assert not loop_cluster.status().run
 
 
 def test_a_restart_skips_the_finished_epochs_and_makes_up_for_lost_rows(loop_cluster):

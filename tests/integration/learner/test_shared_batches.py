@@ -13,6 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 from isles.proto.errors import ScriptError, UsageError
 from isles.workers.learner.checks.rate_watch import RateWatch
 from isles.workers.learner.loop import batch_reader
+from isles.workers.learner.loop.script_loader import ScriptLoader
 from support.loop_scripts import Script, are_equal, loader, together
 from support.wait import WAIT_SECONDS
 
@@ -29,10 +30,6 @@ def rows_of(size):
 
 def count_rows(dataset):
     return len(dataset.tensors[0])
-
-
-def is_training(script):
-    return not script.learner._loop.is_in_last_pass
 
 
 class Files(TensorDataset):
@@ -61,7 +58,7 @@ def test_each_batch_is_the_one_at_its_position_in_the_scripts_order(loop_cluster
                 meet()
                 script.train(rows)
                 num_batches += 1
-                seen += [(epoch, index, rows.tolist())] * is_training(script)
+                seen += [(epoch, index, rows.tolist())] * script.is_training
                 assert len(shared) == 13
             assert len(shared) == num_batches
         return seen
@@ -104,7 +101,7 @@ def test_a_changed_data_set_and_collate_fn_act_at_once(loop_cluster):
             for made, batch in shared:
                 meet()
                 script.train(batch)
-                seen += [(made, row) for row in batch] * is_training(script)
+                seen += [(made, row) for row in batch] * script.is_training
         return seen
 
     first, second = together([Script(loop_cluster, name) for name in "ab"], run)
@@ -138,11 +135,57 @@ def test_loaders_that_are_shared_together_keep_their_pairs(loop_cluster, loop):
                 meet()
                 script.train(one)
                 assert torch.equal(one, other)
-                seen += one.tolist() * is_training(script)
+                seen += one.tolist() * script.is_training
         return seen
 
     first, second = together([Script(loop_cluster, name) for name in "ab"], run)
     assert sorted(first + second) == sorted(2 * list(range(80)))
+
+
+class Counted:
+    """A loader of another library, which has only a length."""
+
+    def __len__(self):
+        return 10
+
+    def __iter__(self):
+        return iter(torch.randperm(80).split(8))
+
+
+@pytest.mark.parametrize(
+    ("batches", "rows_of_batch"),
+    [(range(0, 80, 8), lambda start: torch.arange(start, start + 8)), (list(torch.arange(80).split(8)), torch.clone)],
+    ids=["range", "list"],
+)
+def test_each_item_of_a_sequence_goes_to_one_worker(loop_cluster, batches, rows_of_batch):
+    def run(script, meet):
+        shared, seen = script.learner.share(batches), []
+        for epoch in script.learner.epochs(3):
+            for index, batch in script.learner.enumerate(shared):
+                meet()
+                script.train(rows := rows_of_batch(batch))
+                assert not script.is_training or torch.equal(rows, rows_of_batch(shared[index]))
+                seen += [(epoch, row) for row in rows.tolist()] * script.is_training
+        return seen
+
+    first, second = together([Script(loop_cluster, name) for name in "ab"], run)
+    assert sorted(first + second) == [(epoch, row) for epoch in range(3) for row in range(80)]
+
+
+def test_a_loader_that_has_only_a_length_supplies_its_own_batches(loop_cluster):
+    script, seen = Script(loop_cluster), []
+    shared = script.learner.share(Counted())
+    for epoch in script.learner.epochs(2):
+        for rows in shared:
+            script.train(rows)
+            seen += [(epoch, row) for row in rows.tolist()]
+    assert sorted(seen) == [(epoch, row) for epoch in range(2) for row in range(80)]
+
+
+@pytest.mark.parametrize("wrong", [rows_of(8), iter([1]), {"train": [1]}, "train.txt", [loader()], 8])
+def test_what_is_no_sequence_of_batches_is_refused(wrong):
+    with pytest.raises(UsageError, match=r"learner\.share"):
+        ScriptLoader(wrong)
 
 
 def test_a_pair_of_which_one_is_shared_is_refused(loop_cluster):
@@ -169,7 +212,7 @@ def test_a_batch_that_fails_is_passed_over(loop_cluster, loop, iterates_again):
     for _ in script.learner.steps(6) if loop == "steps" else script.learner.epochs(1):
         for _ in range(1 if loop == "steps" else 6):
             try:
-                if (batch := next(batches, None)) is not None and is_training(script):
+                if (batch := next(batches, None)) is not None and script.is_training:
                     script.train(batch[0])
                     seen.append(int(batch[0][0]))
             except OSError:
@@ -199,7 +242,7 @@ def test_no_gradient_is_left_over_at_the_end_of_a_workers_epoch(loop_cluster):
             for index, [rows] in enumerate(shared, 1):
                 meet()
                 script.backward(rows)
-                held += is_training(script)
+                held += script.is_training
                 if index % 4 == 0 or index == len(shared):
                     script.update()
                     sizes, held = [*sizes, held], 0
@@ -219,7 +262,7 @@ def test_a_schedulers_argument_counts_the_other_workers_batches(loop_cluster):
                 if len(seen) < 8:
                     pace.wait(WAIT_SECONDS)
                 script.scheduler.step(epoch * len(shared) + index)
-                seen += [(script.scheduler.last_epoch, epoch * 50 + int(rows[0]) // 8)] * is_training(script)
+                seen += [(script.scheduler.last_epoch, epoch * 50 + int(rows[0]) // 8)] * script.is_training
                 script.train(rows)
         return seen[1:]
 

@@ -278,9 +278,6 @@ def test_a_loop_that_steps_another_optimizer_is_refused(loop_cluster):
 
 def test_misuse_is_refused(loop_cluster):
     script = Script(loop_cluster)
-    private = Script(loop_cluster, "private", private_data=True)
-    with pytest.raises(ScriptError, match="share"):
-        private.learner.epochs(3)
     steps = script.learner.steps(20)
     with pytest.raises(UsageError, match="already started"):
         script.learner.steps(20)

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
@@ -10,8 +11,9 @@ import torch
 from isles.proto.errors import ScriptError, UsageError
 from isles.workers.learner.checks.own_index import drawing_loop_refusal, own_index_refusal
 from isles.workers.learner.loop.batch_reader import divide
+from isles.workers.learner.loop.epoch_pace import EpochPace
 from isles.workers.learner.loop.epoch_rows import Batch, DividedRows, OwnRows
-from isles.workers.learner.loop.last_pass import undone_steps
+from isles.workers.learner.loop.last_pass import unchanged, undone_steps
 from isles.workers.learner.loop.length import ROUNDING, Length
 from isles.workers.learner.loop.run_loop import RunLoop, describe_site
 from isles.workers.learner.loop.script_loader import ScriptLoader
@@ -24,7 +26,7 @@ SLOTS: Final = "script_loop_batches"
 
 
 class EpochLoop(RunLoop):
-    """Yields the run's epochs in which this worker has batches, and the last one. The constructor joins the run."""
+    """Yields the run's epochs, as `EpochPace` chooses them. The constructor joins the run."""
 
     def __init__(self, script: ScriptDriver, numbers: range, loader: ScriptLoader) -> None:
         engine = script.engine
@@ -51,7 +53,8 @@ class EpochLoop(RunLoop):
         self._sweep, self._epoch, self._num_epochs_run = -1, numbers.start, 0
         self._batch, self._count = Batch(0, 0, engine.view.work_done, 0), 0
         """The present batch, and how many this worker has begun in the epoch."""
-        self._num_rollbacks = len(engine.record.rollbacks)
+        self._pace, self._num_rollbacks = EpochPace(), len(engine.record.rollbacks)
+        self._spare_pass = self._guards.enter_context(ExitStack())
         self._has_batches = self._is_pass_open = self._is_enumerated = self._stops_by_itself = False
         """The last two say that the script uses `Learner.enumerate`, and that it reads no further than `len`."""
         self.stated_accumulation = loader.accumulation
@@ -70,6 +73,7 @@ class EpochLoop(RunLoop):
             num_slots = self._num_batches * num_parts
         stride = max(1, round(examples / num_slots))  # not the batch size: all sites need one scale
         self.count_in(stride, scale := stride * num_slots / examples)
+        self.numbers.epoch_work = self.length.work
         self._rows = (
             DividedRows(self, readers, num_slots, stride) if readers else OwnRows(self, examples, num_slots, scale)
         )
@@ -77,12 +81,14 @@ class EpochLoop(RunLoop):
     # ---------------------------------------------------------------------------------------------------------- epochs
 
     def _iterate(self) -> Generator[int]:
-        last = self.length.numbers[-1]
+        engine, last = self.engine, self.length.numbers[-1]
         has_ended = False
         while self._await_sweep():
-            work = self._sweep * self.length.work
-            self._epoch = last if self._is_last_sweep else self.length.number_at(self.engine.record, work)
+            work, begun = self._sweep * self.length.work, engine.now()
+            self._epoch = self._number_of(self._sweep)
             self._batch, self._count, self._has_batches = Batch(self._sweep, 0, work, 0), 0, True
+            if self._is_last_sweep:  # which no worker skips, so that a longer run need not begin with it
+                self.numbers.end_epochs(self._sweep + 1)
             self._begin_epoch(0)
             yield self._epoch
             self.end_turn()
@@ -90,25 +96,46 @@ class EpochLoop(RunLoop):
             has_ended = self.is_over and self._epoch == last
             if self._has_batches and not self._end_unfinished_iteration():
                 return
+            self._pace.end(self._sweep, 0.0 if self.is_over else engine.now() - begun)
             if not self.is_over:
                 self._end_shared_code()
                 self.end_epoch()
+                if not self._is_rolled_back:
+                    self.numbers.end_epochs(self._sweep + 1)
         if self.holds_final and not has_ended:
-            self._epoch = last
             with self.last_pass():
-                self._begin_epoch(int(self._stops_by_itself))
-                yield last
+                for epoch in self._remaining_epochs():
+                    self._epoch = epoch
+                    self._begin_epoch(int(self._stops_by_itself))
+                    yield self._epoch
+                    self._num_epochs_run += 1
 
     def _await_sweep(self) -> bool:
-        """Go on to the sweep of this worker's next batch. Leave the run if it is over."""
+        """Go on to this worker's next sweep. Leave the run if it is over."""
         while self.needs_work():
-            if (sweep := self._rows.next_sweep()) is not None:
-                sweep_min = 0 if self._is_rolled_back else self._sweep + 1
-                self._sweep = min(max(sweep, sweep_min), self._last_sweep)
-                self._num_rollbacks = len(self.engine.record.rollbacks)
+            own = self._rows.next_sweep()
+            if self._is_rolled_back:
+                self._pace, self._num_rollbacks = EpochPace(), len(self.engine.record.rollbacks)
+            sweep = self._pace.choose(self._last_sweep if own is None else own, self.numbers.epochs_ended)
+            if own is not None or sweep < self._last_sweep:
+                self._sweep = min(sweep, self._last_sweep)
                 return True
             self.await_numbers()
         return False
+
+    def _remaining_epochs(self) -> list[int]:
+        """Return the epochs that the run has trained while this worker was in an earlier one, and the last."""
+        trained = min(self._last_sweep, int((self.engine.view.work_done + 0.5) // self.length.work))
+        sweeps = range(self._pace.choose(trained, self.numbers.epochs_ended), trained)
+        return sorted({*map(self._number_of, sweeps), self.length.numbers[-1]})
+
+    def _number_of(self, sweep: int) -> int:
+        length = self.length
+        return (
+            length.numbers[-1]
+            if sweep >= self._last_sweep
+            else length.number_at(self.engine.record, sweep * length.work)
+        )
 
     def _begin_epoch(self, shown_length: int) -> None:
         self._show_length(shown_length)
@@ -189,7 +216,9 @@ class EpochLoop(RunLoop):
         except Exception:
             if self._is_pass_open:  # the script may pass over this batch
                 self._is_pass_open = False
-                self.add_work(self._batch.work)
+                self._spare_pass.close()
+                if not self._batch.is_spare:
+                    self.add_work(self._batch.work)
             raise
 
     def _next_pass(self) -> bool:
@@ -202,6 +231,8 @@ class EpochLoop(RunLoop):
             return False
         before, self._batch, passes = self._batch, self._rows.take(self._count), self.passes
         self._count, self._is_pass_open = self._count + 1, True
+        if self._batch.is_spare:
+            self._begin_spare_pass()
         for loader in self._loader.group:
             loader.num_last_batches += self._batch.position == self._num_batches - 1
         if self._is_enumerated:
@@ -214,6 +245,23 @@ class EpochLoop(RunLoop):
             self.rates.move_timm(self.step_number, is_of_earlier_epoch=self._batch.sweep < self._sweep)
         self._move_schedulers()
         return True
+
+    def _begin_spare_pass(self) -> None:
+        """Let the script train on a batch that another worker has, and undo that."""
+        options, passes = self.engine.options, self.passes
+        passes.is_cut = True
+        self._spare_pass.callback(self.engine.forget_undone_steps)
+        self._spare_pass.enter_context(
+            unchanged(options.model, options.optimizers, are_steps_hidden=passes.are_steps_hidden)
+        )
+
+    def _end_spare_pass(self) -> None:
+        """Count no step, since the length of a round and the weight of a delta go by the real ones."""
+        self._spare_pass.close()
+        if self.passes.end():
+            self.rates.end_step()
+        self.engine.poll()
+        self.engine.exit_if_signalled()
 
     def _has_batch(self) -> bool:
         self._rows.sweep_max = math.inf if self._is_last_sweep else self._sweep
@@ -248,7 +296,10 @@ class EpochLoop(RunLoop):
     def _end_open_pass(self) -> None:
         if self._is_pass_open:
             self._is_pass_open = False
-            self.end_pass(round(self._batch.done), self._batch.work)
+            if self._batch.is_spare:
+                self._end_spare_pass()
+            else:
+                self.end_pass(round(self._batch.done), self._batch.work)
 
     def _show_length(self, length: int) -> None:
         for loader in self._loader.group:

@@ -22,6 +22,8 @@ class Batch:
     """The run's work before it, and its own."""
     num_numbers: int = 0
     """The worker's step numbers so far, with this batch's."""
+    is_spare: bool = False
+    """Whether it only stands in for the batches that the other workers have. It must change nothing."""
 
 
 class DividedRows:
@@ -39,6 +41,7 @@ class DividedRows:
         self._batches: list[Batch] = []
         self._length = self._num_numbers = self._rest = 0
         """The loader's batches, the worker's numbers up to the last planned slot, and the work of empty slots."""
+        self._sweep = 0
 
     def next_sweep(self) -> int | None:
         """Return the sweep of the worker's next batch, or None if the others have all that are left."""
@@ -48,15 +51,18 @@ class DividedRows:
     def begin(self, sweep: int) -> None:
         """Begin an epoch's batches, with the loaders as they are now."""
         self._length = min(reader.begin(sweep) for reader in self._readers.values())
-        self._batches, self._num_numbers, self._rest = [], self._loop.numbers.num_taken, 0
+        self._sweep, self._batches, self._num_numbers, self._rest = sweep, [], self._loop.numbers.num_taken, 0
 
     def has_batch(self, ordinal: int) -> bool:
         numbers = self._loop.numbers
         while len(self._batches) <= ordinal:
             number = numbers.peek(self._num_numbers - numbers.num_taken, self._loop.passes.accumulation)
-            if number is None or number // numbers.period > self.sweep_max:
+            if number is not None and number // numbers.period <= self.sweep_max:
+                self._add(number // self._stride)
+            elif self._batches:
                 return False
-            self._add(number // self._stride)
+            else:
+                self._batches.append(_spare(self._sweep, self._length, self._loop.length.work, self._num_numbers))
         return True
 
     def take(self, ordinal: int) -> Batch:
@@ -109,18 +115,27 @@ class OwnRows:
         self._loop, self._examples, self._num_batches, self._scale = loop, examples, num_batches, scale
         self.sweep_max = 0.0
         self._batches: dict[ScriptLoader, Iterator[Any]] = {}
-        self._num_taken, self._done = 0, loop.engine.view.work_done
+        self._sweep, self._num_taken, self._done = 0, 0, loop.engine.view.work_done
+
+    @property
+    def _run_sweep(self) -> int:
+        return int((self._loop.engine.view.work_done + 0.5) // self._loop.length.work)
 
     def next_sweep(self) -> int:
-        return int((self._loop.engine.view.work_done + 0.5) // self._loop.length.work)
+        self._loop.numbers.peek(0, self._loop.passes.accumulation)  # the answer tells which epochs have ended
+        return self._run_sweep
 
     def begin(self, sweep: int) -> None:
         """Go on where the last epoch has ended."""
+        self._sweep = sweep
 
     def has_batch(self, ordinal: int) -> bool:
-        return not ordinal or self.next_sweep() <= self.sweep_max
+        return not ordinal or self._run_sweep <= self.sweep_max
 
     def take(self, ordinal: int) -> Batch:
+        # Otherwise a worker that is behind would stay so. A site's rows, however, have no other worker to train them.
+        if not ordinal and self._run_sweep > self.sweep_max and self._loop.engine.has_shared_data:
+            return _spare(self._sweep, self._num_batches, self._loop.length.work)
         if (number := self._loop.numbers.take(self._loop.passes.accumulation)) is not None:
             self._done = number / self._scale
         self._num_taken += 1
@@ -139,3 +154,8 @@ class OwnRows:
 
     def drop_rest(self) -> int:
         return 0
+
+
+def _spare(sweep: int, num_batches: int, work: int, num_numbers: int = 0) -> Batch:
+    """Return a sweep's last batch, at which scripts end an accumulation."""
+    return Batch(sweep, num_batches - 1, (sweep + 1 - 1 / num_batches) * work, 0, num_numbers, is_spare=True)

@@ -23,7 +23,9 @@ RUN_SHARE_MAX: Final = 1 / 50
 REST_SHARE_MAX: Final = 1 / 4
 """They never span more than this share of the remaining work."""
 EPOCH_SHARE_MAX: Final = 1 / 2
-"""Nor more than this share of an epoch, unless they are short, so that each worker has batches in each epoch."""
+"""Nor more than this share of an epoch, so that each worker has batches in each. To hide the round trip, they may span
+a whole one.
+"""
 
 type RateShare = Callable[[], float | None]
 type OnPeerRate = Callable[[float | None, float], None]
@@ -51,6 +53,9 @@ class StepNumbers:
         self._stride, self._scale = stride, scale
         self.period = 0
         """The numbers in an epoch, if they name its batches. The run's last number then trains too."""
+        self.epoch_work = 0
+        """The work of an epoch, in a loop over epochs."""
+        self._epochs_ended: int | None = None
         self.num_taken = self.origin = 0
         """The results of `take` so far, and the field of `StepsGranted`."""
         self._block = range(0)
@@ -72,6 +77,17 @@ class StepNumbers:
         """The share of the budget that lies before the last number."""
         return self._last / self._scale / self._engine.record.budget.amount
 
+    @property
+    def epochs_ended(self) -> int:
+        """The epochs that some worker has run to their end. Until the broker has told, those whose work is done."""
+        return self._epoch if self._epochs_ended is None else self._epochs_ended
+
+    def end_epochs(self, count: int) -> None:
+        """Tell the broker, with the next request or heartbeat, that this many epochs have ended."""
+        if self._used.num_rollbacks == len(self._engine.record.rollbacks):
+            self._epochs_ended = max(count, self._epochs_ended or 0)
+            self._report_used(self._used.changed(epochs_ended=self._epochs_ended))
+
     def take(self, accumulation: int) -> int | None:
         """Return the next number, or None if none is left. It waits for the broker, but not in an outage.
 
@@ -88,7 +104,7 @@ class StepNumbers:
         """Return what `take` will after `index` other numbers, unless a rollback comes between. It waits likewise."""
         if (num_rollbacks := len(self._engine.record.rollbacks)) != self._used.num_rollbacks:
             self._used, self._lane = StepsUsed(num_rollbacks=num_rollbacks), None
-            self._block, self._is_answer_stale = range(0), True
+            self._block, self._is_answer_stale, self._epochs_ended = range(0), True, None
             self._ahead.clear()
         while len(self._ahead) <= index:
             if not self._await_numbers(accumulation):
@@ -135,6 +151,10 @@ class StepNumbers:
     def _done(self) -> int:
         return math.floor(self._engine.view.work_done * self._scale)
 
+    @property
+    def _epoch(self) -> int:
+        return int((self._engine.view.work_done + 0.5) // self.epoch_work) if self.epoch_work else 0
+
     def _begin_stripe(self) -> None:
         """Count on without the broker. Its pending answer may have the same numbers."""
         width, number = BLOCK_MIN * self._stride, self._used.num_stripes
@@ -162,6 +182,7 @@ class StepNumbers:
             lead_max=0 if is_exact else math.ceil(unmerged + in_blocks + RUN_SHARE_MAX * self.end),
             end=max(0, self.end),
             rate_share=self._rate_share(),
+            epoch=self._epoch,
             used=self._used,
             period=self.period,
         )
@@ -173,10 +194,11 @@ class StepNumbers:
         engine, total = self._engine, self.end / self._stride
         own, run = engine.view.tokens - self._at_start[1], engine.view.work_done - self._at_start[0]
         own_share = min(1.0, own / run) if own and run > 0 else 1 / num_workers
-        in_epoch = EPOCH_SHARE_MAX * self.period / self._stride or math.inf
-        near = own_share * min(DONE_SHARE_MAX * done, RUN_SHARE_MAX * total, in_epoch)
-        size = min(max(2 * self._size, 2), max(self._size_min, near), BLOCK_MAX)
-        return max(1, int(min(max(size, 2 * accumulation), own_share * REST_SHARE_MAX * (total - done))))
+        epoch = self.period / self._stride or math.inf
+        near = own_share * min(DONE_SHARE_MAX * done, RUN_SHARE_MAX * total, EPOCH_SHARE_MAX * epoch)
+        size = max(min(max(2 * self._size, 2), max(self._size_min, near), BLOCK_MAX), 2 * accumulation)
+        in_epoch = own_share * epoch if num_workers > 1 else math.inf
+        return max(1, int(min(size, in_epoch, own_share * REST_SHARE_MAX * (total - done))))
 
     def _await_block(self) -> StepsGranted | None:
         engine = self._engine
@@ -195,7 +217,7 @@ class StepNumbers:
             return False
         self._block, self._lane = range(granted.first, granted.end, self._stride), granted.lane
         self._used = self._used.changed(serial=self._serial, first=0, end=0, lane=None, num_stripes=0)
-        self.origin = granted.origin
+        self.origin, self._epochs_ended = granted.origin, max(granted.epochs_ended, self._epochs_ended or 0)
         if granted.peer_rate_share is not None and self._block:
             self._on_peer_rate(asked.rate_share, granted.peer_rate_share)
         return True

@@ -1,5 +1,6 @@
 """The broker's counter of step numbers."""
 
+import json
 from itertools import count
 
 import pytest
@@ -145,6 +146,27 @@ def test_a_counter_of_release_0_14_goes_on(broker, worker):
         stored = b'{"next":40,"returned":[[4,10]],"num_rollbacks":0,"rate_share":0.5,"rate_source":"c1"}'
         broker.index.put_value(STEP_COUNTER, stored)
     assert [block(worker, 8, done=30) for _ in range(2)] == [range(4, 10), range(40, 48)]
+
+
+def test_a_worker_hears_which_epochs_have_ended_by_requests_and_heartbeats(broker, worker, peer):
+    assert worker.ask(ask(4)).epochs_ended == 0
+    worker.ask(request := ask(4, used=StepsUsed(epochs_ended=2), epoch=5))
+    assert peer.ask(ask(4, epoch=5)).epochs_ended == 2
+    worker.ask(Progress(steps_used=StepsUsed(serial=request.serial, epochs_ended=3)))
+    assert peer.ask(ask(4, epoch=5)).epochs_ended == 3
+
+
+def test_a_counter_of_whole_epochs_goes_on_at_the_runs_work_and_its_first_unfinished_epoch(broker, worker):
+    lane = {"first": 9, "end": 12, "width": 1, "period": 2}
+    holders = {
+        name: {"incarnation": "e1" * 8, "used": {"serial": 3}, "serial": 4, "block": [epoch, epoch + 1], "lane": lane}
+        for name, epoch in (("a", 4), ("b", 5))
+    }
+    stored = {"next": 6, "origin": 0, "epoch_steps": 10, "holders": holders}
+    with broker.index.transaction():
+        broker.index.put_value(STEP_COUNTER, json.dumps(stored).encode())
+    granted = worker.ask(ask(200, done=5200, epoch=5, period=1000, end=12_000))
+    assert (granted.first, granted.end, granted.epochs_ended) == (5200, 5400, 4)
 
 
 def test_a_worker_hears_the_rate_of_another_once(worker, peer):
