@@ -111,7 +111,9 @@ def conflict_error(learner: str, conflict: DrawConflict, ordered_set: str) -> Is
         f"Worker {learner} trains on the same batches as {other}, so it would only repeat that work. Divide the data "
         "with `loader = learner.share(loader)` or LeasedSampler, or shuffle it and call iter(loader) after the Learner "
         "has started. Set the script's seed before the start, and seed a generator or a stream of your own with "
-        "learner.data_seed. If the workers have different data with equal labels, pass private_data=True."
+        "learner.data_seed. If the script reads token shards in order, seek by `step` before each batch: see "
+        '"Token shards" in docs/guides/training-loop.md. If the workers have different data with equal labels, pass '
+        "private_data=True."
     )
 
 
