@@ -192,7 +192,7 @@ class FrameworkSession:
                 f"{learner.data_world_size} data-parallel ranks. Use DDP or FSDP2 with the framework's default sampler."
             )
         if isinstance(data, ScriptStream):
-            self._stream = LeasedStream(self._engine, data.divided.files(is_legacy=is_legacy(learner.record)))
+            self._stream = data.lease(self._engine, is_legacy=is_legacy(learner.record))
             self.loader = data.leased_loader(self._stream, learner.data_rank)
             self._read_ahead()
             return

@@ -2,7 +2,6 @@
 
 import inspect
 import math
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -363,12 +362,6 @@ def _describe_stream(args: Any, loader: Any) -> ScriptStream:
         raise indivisible(f"an IterableDataset in the custom loader of {type(trainer).__name__}")
     if private_names.node_split_of(trainer.train_dataset) is not None:
         raise indivisible("split_dataset_by_node")
-    if args.dataloader_num_workers:
-        warnings.warn(
-            "isles reads the training stream between two steps, and ignores dataloader_num_workers for it. If its "
-            "map() is slow, apply it beforehand and save the result as files.",
-            stacklevel=2,
-        )
     batch_size = args.train_batch_size // (args.world_size if trainer.accelerator.split_batches else 1)
     return ScriptStream(
         trainer.train_dataset,

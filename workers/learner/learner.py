@@ -52,6 +52,7 @@ from isles.workers.learner.identity import new_incarnation
 from isles.workers.learner.local_runs import find_local_run, is_configured
 from isles.workers.learner.loop.alone_loop import AloneLoop
 from isles.workers.learner.loop.epoch_loop import EpochLoop
+from isles.workers.learner.loop.library_loaders import adapt_libraries
 from isles.workers.learner.loop.script_loader import ScriptLoader
 from isles.workers.learner.loop.script_saves import guard_saves
 from isles.workers.learner.loop.shared_loader import SharedLoader
@@ -297,6 +298,8 @@ class Learner:
         if not is_configured(ways):
             options.local_run = find_local_run(folder)
             options.is_alone = options.local_run is None
+        if not options.is_alone:
+            adapt_libraries()  # `accelerator.prepare(learner.share(loader))` looks the method up before it shares
         self.engine = Engine(options, signals)
         """For the callbacks and the built-in trainer, which drive it themselves. Not a part of the public API."""
         self._script = ScriptDriver(self.engine, rates)
@@ -378,7 +381,10 @@ class Learner:
             raise UsageError("A stream must be the only shared loader. Leave the others as they are.")
         else:
             self._shared.group.append(shared)
-        return loader if self.engine.options.is_alone else SharedLoader(shared, lambda: self._loop)
+        if self.engine.options.is_alone:
+            return loader
+        adapt_libraries()
+        return SharedLoader(shared, lambda: self._loop)
 
     def enumerate[T](self, batches: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
         """Number the batches of a shared loader in `epochs` as one machine would. Elsewhere it is `enumerate`.

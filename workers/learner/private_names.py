@@ -99,6 +99,9 @@ MEMBERS: Final = {
 SCHEDULER_MARK: Final = "_wrapped_by_lr_sched"
 """The attribute that torch's schedulers give their optimizer's `step`."""
 
+FABRIC_EPOCH: Final = "_num_iter_calls"
+"""The attribute in which a loader of Lightning Fabric counts its epochs."""
+
 LIGHTNING_TRAINER: Final = (
     "_signal_connector._original_handlers",
     "_signal_connector.received_sigterm",

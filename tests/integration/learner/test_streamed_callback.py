@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import datasets
 import pytest
 from datasets.distributed import split_dataset_by_node
+from torch.utils.data import get_worker_info
 
 from isles.proto.errors import UsageError
 from isles.workers.learner.data.leased_stream import LeasedStream
@@ -208,10 +209,11 @@ def test_an_empty_source_is_named_and_the_others_go_on(make_cluster):
         assert train(leased(toy, stream), 30) == list(range(30))
 
 
-def test_loader_workers_are_ignored_with_a_warning(make_cluster, tmp_path):
-    with pytest.warns(UserWarning, match="ignores dataloader_num_workers"):
-        script = TransformersScript(tmp_path, make_cluster(), rows=rows(8)).train(2, workers=2)
-    assert script.net.seen == list(range(8))
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_the_loaders_processes_read_the_stream(make_cluster, tmp_path):
+    stream = rows(8).filter(lambda _: get_worker_info() is not None)
+    script = TransformersScript(tmp_path, make_cluster(), rows=stream).train(2, workers=2)
+    assert len(set(script.net.seen)) == len(script.net.seen) == 8
 
 
 @pytest.mark.filterwarnings("ignore:Worker .* left with")

@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from isles.workers.learner.data.leased_stream import LeasedStream
 from isles.workers.learner.data.loaders import SAMPLE_EXAMPLES, TokenCounter
 from isles.workers.learner.data.stream_files import DividedStream
+from isles.workers.learner.data.stream_processes import StreamProcesses
+from isles.workers.learner.engine import Engine
 
 
 @dataclass(frozen=True)
@@ -43,8 +45,17 @@ class ScriptStream:
         batches = DataLoader(sample, self.batch_size, collate_fn=self.loader.collate_fn)
         return max(1, round(sum(count_tokens(batch) or 0 for batch in batches) / max(1, len(sample))))
 
+    def lease(self, engine: Engine, *, is_legacy: bool = False) -> LeasedStream:
+        """Lease the stream's files, and read them in the loader's processes, if it has any. Collective."""
+        files = self.divided.files(is_legacy=is_legacy)
+        if self.loader.num_workers and not is_legacy:  # release 0.5 read one file at a time
+            processes = StreamProcesses(files, self.loader)
+            engine.resources.callback(processes.close)
+            files = processes.files
+        return LeasedStream(engine, files)
+
     def leased_loader(self, leased: LeasedStream, data_rank: int) -> DataLoader[Any]:
-        """Build the loader that replaces the script's. It has no worker processes, which could not lease."""
+        """Build the loader that replaces the script's. It only collates the examples that were read ahead."""
         own = slice(None) if self.is_dispatched else slice(data_rank, None, self.num_ranks)
         examples, loader = _RankExamples(leased, self.batch_size * self.num_ranks, own), self.loader
         return DataLoader(examples, loader.batch_size, collate_fn=loader.collate_fn, pin_memory=loader.pin_memory)

@@ -7,6 +7,8 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
+from torch.utils.data import get_worker_info
+
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.runtime.digests import digest_of
@@ -82,8 +84,8 @@ class DividedStream:
 
     def _examples(self, file: File, seed: tuple[int, int], tally: Tally) -> Iterator[Any]:
         """Yield a file's examples. Warn if packing loses them all, since only a few files were probed for that."""
-        is_empty = True
-        for example in _with_stage(self._template, stream_stages.build(file, seed, tally)):
+        is_empty, stage = True, stream_stages.build(file, seed, tally)
+        for example in _with_stage(self._template, stream_stages.Sealed(stage) if get_worker_info() else stage):
             is_empty = False
             yield example
         if is_empty and not self._has_warned_of_loss and stream_stages.is_emptied_by_map(file):

@@ -240,6 +240,29 @@ def _copy_tree(stage: Any, seed: tuple[int, int]) -> Any:
     return _copy(stage, seed, ex_iterables=inputs) if inputs else _copy(stage)
 
 
+class Sealed:
+    """Hides a pipeline's stages from `datasets`, which would divide and reseed them in a loader's process."""
+
+    num_shards = 1
+
+    def __init__(self, stage: Any) -> None:
+        self._stage = stage
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("ex_iterable", "ex_iterables", "shift_rngs"):
+            raise AttributeError(name)
+        return getattr(object.__getattribute__(self, "_stage"), name)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._stage)
+
+    def split_shard_indices_by_worker(self, *_: Any, **__: Any) -> list[int]:
+        return [0]
+
+    def shard_data_sources(self, *_: Any, **__: Any) -> Sealed:
+        return self
+
+
 class _Member:
     """Stands in for a stage that joins several streams, with only one of them. It counts the examples that pass."""
 

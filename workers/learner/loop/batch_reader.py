@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
+from isles.workers.learner import private_names
 from isles.workers.learner.checks.paired_loader import PairedLoader
 from isles.workers.learner.data.answers import counted_as_waiting
 from isles.workers.learner.data.data_comparison import DataComparison
@@ -77,8 +78,10 @@ class BatchReader:
         if self._script.is_prepared:  # it counts its iterations, unless the script calls `set_epoch`
             self._epoch = sweep if sets_epoch or original.iteration == self._epoch else original.iteration
             original.set_epoch(self._epoch)
+        if self._script.is_fabrics:  # whose copies would each count from the same number
+            setattr(original, private_names.FABRIC_EPOCH, sweep)
         for sampler in samplers_of(self._script.base):
-            if sets_epoch and hasattr(sampler, "set_epoch"):
+            if (sets_epoch or self._script.is_fabrics) and hasattr(sampler, "set_epoch"):
                 sampler.set_epoch(sweep)
             if self._script.is_prepared and hasattr(sampler, "initial_seed"):  # from torch's, which may be random
                 sampler.initial_seed = self._seed

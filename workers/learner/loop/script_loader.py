@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from isles.proto.errors import UsageError
+from isles.workers.learner import private_names
 from isles.workers.learner.data.batch_rules import BatchRule
 from isles.workers.learner.data.own_samplers import UnknownSamplerError, is_from, rule_for
 from isles.workers.learner.randomness.reshuffling import samplers_of
@@ -53,6 +54,8 @@ class ScriptLoader:
         self._is_for_one_rank = is_shard or self.num_replicas > 1
         self.is_prepared = hasattr(original, "base_dataloader")
         """Whether the wrapper is Accelerate's."""
+        self.is_fabrics = hasattr(original, private_names.FABRIC_EPOCH)
+        """Whether it is that of Lightning Fabric, which gives the samplers its count of iterations as their epoch."""
 
     @property
     def accumulation(self) -> int:

@@ -31,6 +31,11 @@ class SharedLoader:
     def __init__(self, loader: ScriptLoader, find_loop: Callable[[], Any]) -> None:
         vars(self).update(script_loader=loader, _find_loop=find_loop)
 
+    @property
+    def has_loop(self) -> bool:
+        """Whether `steps` or `epochs` has been called."""
+        return self._find_loop() is not None
+
     def __len__(self) -> int:
         loader = self.script_loader
         uses = length_uses() if loader.shown_length else {"factor"}
@@ -54,10 +59,10 @@ class SharedLoader:
         if not torch.is_grad_enabled():
             loader.shown_length = 0
             yield from own_loads(loader)
-        if self._find_loop() is None:
+        if not self.has_loop:
             for load in own_loads(loader):
                 yield load
-                if self._find_loop() is not None:  # the script has loaded its first batch before the loop
+                if self.has_loop:  # the script has loaded its first batch before the loop
                     break
         yield from self._find_loop().batches(loader)
 

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.workers.learner.data.data_settings import check_same_data
-from isles.workers.learner.data.leased_stream import LeasedStream
 from isles.workers.learner.data.own_samplers import is_from
 from isles.workers.learner.data.script_stream import ScriptStream
 from isles.workers.learner.engine import Engine
@@ -94,7 +93,7 @@ class StreamRows:
 
     def __init__(self, engine: Engine, script: ScriptLoader, data: ScriptStream) -> None:
         check_same_data(data, engine.record)
-        self.stream = LeasedStream(engine, data.divided.files(is_legacy=False))
+        self.stream = data.lease(engine)
         self._batch_examples = data.batch_size * data.num_ranks
         self._loader = script.around(data.leased_loader(self.stream, engine.data_rank))
         self._batches: Iterator[Any] | None = None
