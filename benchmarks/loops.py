@@ -32,7 +32,7 @@ from isles.ops.chaos import proxy
 from isles.ops.chaos.scheduler import LinkShape
 from isles.proto.transport.address import Address
 
-LOOPS: Final = ("steps", "share")
+LOOPS: Final = ("steps", "epochs")
 NAMES: Final = ("a", "b", "c", "d")
 BATCH_SIZE, FEATURES, RATE, STEP_SECONDS = 32, 16, 0.01, 0.06
 
