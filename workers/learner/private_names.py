@@ -75,7 +75,6 @@ MEMBERS: Final = {
     "local_tensor_of": "torch:_local_tensor",
     "loss_scale_of": "torch:_scale",
     "milestones_of": "torch:_milestones",
-    "num_yielded_of": "torch:_num_yielded",
     "root_mesh_of": "torch:_root_mesh",
     "schedulers_of": "torch:_schedulers",
     "schema_of": "torch:_schema",
@@ -99,6 +98,9 @@ MEMBERS: Final = {
 
 SCHEDULER_MARK: Final = "_wrapped_by_lr_sched"
 """The attribute that torch's schedulers give their optimizer's `step`."""
+
+FABRIC_EPOCH: Final = "_num_iter_calls"
+"""The attribute in which a loader of Lightning Fabric counts its epochs."""
 
 LIGHTNING_TRAINER: Final = (
     "_signal_connector._original_handlers",
