@@ -51,6 +51,7 @@ class ConstraintWatch:
 
     def begin_pass(self, progress: float) -> None:
         self._progress = progress
+        self._marks.clear()  # of a pass that was undone
         self._is_looking = self._num_steps >= self._due_step or progress >= self._due_progress
 
     def end_step(self) -> None:
