@@ -122,6 +122,7 @@ class Learner:
         optimizer: The inner optimizer, or a list of all of them. They must train only parameters of `model`.
         scheduler: The script's torch scheduler, or a list of all of them. The worker steps it by the run's progress,
             and the script's own `scheduler.step()` has no effect. `ReduceLROnPlateau` is left to the script.
+            In `epochs`, also pass a scheduler of timm.
         scheduler_steps: The length of the whole training in the scheduler's unit, steps or epochs, such as its `T_max`
             or `num_training_steps`. A list has one number for each scheduler. `steps` and `epochs` need none: there,
             the unit follows from where the script calls `scheduler.step()`. `"own"` leaves the rate to the script,
@@ -316,7 +317,9 @@ class Learner:
         the optimizer has stepped.
 
         The last number goes to every worker. The model then holds the run's final weights, which that pass does not
-        change. `break` submits this worker's work and ends only this worker. After an exception, it submits nothing.
+        change, except by a constraint that the script applies after the optimizer's step, such as a mask. `break`
+        submits this worker's work, and waits a bounded time for the others: if all break, they hold the same weights.
+        After an exception, it submits nothing.
 
         Args:
             start: The number of steps or, with `stop`, the first one.
