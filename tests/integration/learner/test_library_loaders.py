@@ -17,6 +17,7 @@ from isles.proto.errors import UsageError
 from isles.workers.learner.data.stream_files import DividedStream
 from isles.workers.learner.data.stream_processes import StreamProcesses
 from support.loop_scripts import Script, loader, together
+from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")]
 
@@ -132,6 +133,18 @@ def test_a_process_gives_each_file_the_examples_that_its_cursor_counts():
             assert read(processes.files, *place) == read(files, *place) != []
     finally:
         processes.close()
+
+
+def test_a_process_decodes_although_the_training_process_has_started_threads_for_that():
+    stream = stream_of(range(80)).decode(num_threads=2)
+    files = DividedStream(stream).files()
+    expected = list(files.sources[0].read(0, 0))
+    processes = StreamProcesses(files, DataLoader(stream, 4, num_workers=1, timeout=WAIT_SECONDS))
+    try:
+        assert list(processes.files.sources[0].read(0, 0)) == expected
+    finally:
+        processes.close()
+        stream._ex_iterable.decoding_pool.shutdown()
 
 
 def test_an_error_in_a_process_reaches_the_script():

@@ -1,5 +1,6 @@
 """Turn a `datasets.IterableDataset` into the files that learners lease, and say what prevents that."""
 
+import os
 import warnings
 from collections.abc import Iterator
 from copy import deepcopy
@@ -26,7 +27,7 @@ class DividedStream:
     """A data set, divided into files. The constructor may read the start of a few files of each source."""
 
     def __init__(self, dataset: Any) -> None:
-        self._dataset = dataset
+        self._dataset, self._pid = dataset, os.getpid()
         last = private_names.last_stage_of(dataset)
         self._stages = list(stream_stages.stages_of(last))
         if shuffling := getattr(dataset, "_shuffling", None):  # datasets 4 orders the files only when it starts to read
@@ -84,6 +85,7 @@ class DividedStream:
 
     def _examples(self, file: File, seed: tuple[int, int], tally: Tally) -> Iterator[Any]:
         """Yield a file's examples. Warn if packing loses them all, since only a few files were probed for that."""
+        self._renew_threads()
         is_empty, stage = True, stream_stages.build(file, seed, tally)
         for example in _with_stage(self._template, stream_stages.Sealed(stage) if get_worker_info() else stage):
             is_empty = False
@@ -94,6 +96,14 @@ class DividedStream:
                 "A batched map() returns nothing for a file of the training stream that has examples. isles runs it on "
                 "each file, so packing loses files that are too small. Join them, or pack the data beforehand."
             )
+
+    def _renew_threads(self) -> None:
+        """Give `decode` new threads in a forked process. It would wait for ever for those that a probe has started."""
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            for stage in self._stages:
+                if (pool := getattr(stage, "decoding_pool", None)) is not None:
+                    vars(pool).update(vars(type(pool)(pool.max_workers)))
 
     def _warn_if_slow(self, num_files: int) -> None:
         if self._obstacles:

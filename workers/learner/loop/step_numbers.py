@@ -197,7 +197,8 @@ class StepNumbers:
         epoch = self.period / self._stride or math.inf
         near = own_share * min(DONE_SHARE_MAX * done, RUN_SHARE_MAX * total, EPOCH_SHARE_MAX * epoch)
         size = max(min(max(2 * self._size, 2), max(self._size_min, near), BLOCK_MAX), 2 * accumulation)
-        in_epoch = own_share * epoch if num_workers > 1 else math.inf
+        # A worker may only seem to be alone at the start, before the others have reported a step.
+        in_epoch = own_share * epoch if num_workers > 1 else max(epoch, DONE_SHARE_MAX * done)
         return max(1, int(min(size, in_epoch, own_share * REST_SHARE_MAX * (total - done))))
 
     def _await_block(self) -> StepsGranted | None:
