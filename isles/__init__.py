@@ -32,6 +32,11 @@ __all__ = [
 # In a checkout this folder holds no subpackage, and must not hide those of an installed copy.
 __path__ = pkgutil.extend_path(__path__, __name__)
 
+if os.name == "posix":  # a script may empty its log long before it makes a Learner
+    from isles.workers.tracking import file_keeper
+
+    file_keeper.start()
+
 if "SCRIPT_JOURNAL" in os.environ:  # a launcher has started this process as a script, and wants to know its files
     from isles.workers.tracking import observer
 

@@ -1755,19 +1755,24 @@ class StepsGranted(Message):
 
 
 class ClaimBest(Message):
-    """Worker -> broker: store a score if it is the best, for `Learner.is_best`. Answered by DONE or OUTSCORED.
+    """Worker -> broker: judge a score, or store it if it is the best, for `Learner.is_best`.
 
-    With private data, each site has its own. A repeated request gets DONE again, unless the score was beaten since.
+    Answered by OUTSCORED if an earlier `number` of the loop has a better score, or else by DONE. With private data,
+    each site has its own.
     """
 
     tag = 73
     metric: ScoreName
     score: float
     """Lower is better, so that of a `max` metric is negated."""
+    number: int | None = None
+    """The step or epoch, if the script's loop has numbers."""
+    is_tentative: bool = False
+    """Whether the script has yet to save the model, so that the score is not stored."""
 
 
 class Outscored(Message):
-    """Broker -> worker: another score is at least as good."""
+    """Broker -> worker: an earlier step or epoch has a better score."""
 
     tag = 74
 

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import settings
 
 from isles.proto.runtime.exit_collection import skip_last_collection
+from isles.workers.tracking.file_keeper import FileKeeper
 from isles.workers.tracking.observer import Observer
 from support import speed
 from support.leaks import leak_watch, record_starts  # noqa: F401 - fixture
@@ -101,6 +102,16 @@ def _outlive_sigterm(leak_watch):  # noqa: F811 - the timers must end before the
     yield
     if module := sys.modules.get("isles.workers.learner.stop.deadline"):
         module.DEADLINE.cancel()
+
+
+@pytest.fixture(autouse=True)
+def _leave_run():
+    """Stop treating this process's files as those of a worker, after a test in which it has joined a run."""
+    yield
+    if module := sys.modules.get("isles.workers.learner.loop.write_hooks"):
+        vars(module.thread).clear()
+        module.saved_elsewhere.clear()
+    FileKeeper.current = FileKeeper()
 
 
 @pytest.fixture(autouse=True)

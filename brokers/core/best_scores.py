@@ -28,6 +28,8 @@ class BestScores:
         self._index = index
         self._known: dict[str, dict[str, float]] = {}
         """A cache for the heartbeats."""
+        self._numbers: dict[tuple[str, str], int | None] = {}
+        """The step or epoch of each site's and metric's best score. One from before this start counts as earlier."""
 
     def of(self, site: str) -> dict[str, float]:
         if site not in self._known:
@@ -35,14 +37,18 @@ class BestScores:
         return self._known[site]
 
     def claim(self, site: str, incarnation: str, claim: ClaimBest) -> Message:
-        """Store a score if it is the best. A repeated claim holds until another has beaten it."""
+        """Judge a score, and store it if it is the best and its model is saved."""
         stored, claimed = self._read(site), _Best(claim.score, incarnation)
         if (best := stored.get(claim.metric)) is not None and best.score <= claim.score:
-            return Done() if best == claimed else Outscored()
+            number = self._numbers.get((site, claim.metric))
+            is_later = claim.number is not None and (number is None or number < claim.number)
+            return Outscored() if is_later and best.score < claim.score else Done()
         if best is None and len(stored) >= SCORES_MAX:
             return Error(code="too-large", text=f"A run keeps the best scores of {SCORES_MAX} metrics. Use fewer.")
-        self._index.put_value(f"{KEY}/{site}", _STORED.dump_json(stored | {claim.metric: claimed}))
-        self._known.pop(site, None)
+        if not claim.is_tentative:
+            self._index.put_value(f"{KEY}/{site}", _STORED.dump_json(stored | {claim.metric: claimed}))
+            self._numbers[site, claim.metric] = claim.number
+            self._known.pop(site, None)
         return Done()
 
     def _read(self, site: str) -> dict[str, _Best]:

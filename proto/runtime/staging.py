@@ -12,7 +12,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
@@ -31,14 +31,14 @@ SWAP: Final = "import os, sys; _, path, old, new = sys.argv; os.rename(path, old
 
 
 @contextmanager
-def staged_file(path: Path) -> Iterator[Path]:
-    """Yield an unused path, and move that file to `path` on success. Raises OSError."""
+def staged_file(path: Path, move: Callable[[Path, Path], object] = Path.replace) -> Iterator[Path]:
+    """Yield an unused path, and `move` that file to `path` on success. Raises OSError."""
     if path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "the destination is not a regular file")
     with _staging(path.parent) as (new, _):
         yield new / path.name
         sync_path(new / path.name)
-        (new / path.name).replace(path)
+        move(new / path.name, path)
         sync_folder(path.parent)
 
 

@@ -18,7 +18,7 @@ from rewrite import for_python_3_12  # type: ignore[import-not-found]  # beside 
 HERE: Final = Path(__file__).resolve().parent
 CHECKOUT: Final = HERE.parent.parent
 LIBRARIES: Final = (
-    "annotated-types", "backports.zstd", "blake3", "filelock", "msgpack", "pydantic", "pydantic_core",
+    "annotated-types", "backports.zstd", "blake3", "msgpack", "pydantic", "pydantic_core",
     "pytest-randomly", "pyzmq", "structlog", "tenacity", "typing-inspection", "typing_extensions", "zstandard",
 )  # fmt: skip
 """The kit includes these wheels, because GPU machines often lack them or have older versions."""

@@ -37,6 +37,7 @@ from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.telemetry import read_metrics
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
 from isles.workers.learner.view import View
+from isles.workers.tracking.file_keeper import FileKeeper
 
 
 class Engine:
@@ -55,14 +56,18 @@ class Engine:
         """Called after an epoch's code before its batches, and that after them, with the work at its start and end."""
         self.before_best: list[Callable[[], None]] = []
         """Called before a score is judged, after which the script may save."""
+        self.before_flush: list[Callable[[], None]] = []
+        self.after_finish: list[Callable[[], object]] = []
+        self.after_drain: list[Callable[[], None]] = []
+        """Called once, when the worker has left the run."""
         self.on_final_weights: list[Callable[[], None]] = []
         self.hooks = ExitStack()
         """Closed when the last step is over."""
         self.resources = ExitStack()
         """Closed with the engine."""
         self.has_called_finish = False
-        self.has_best_model = False
-        """Whether `is_best` has been true since the last step."""
+        self.loop_number: int | None = None
+        """The step or epoch that the script's loop has last been given."""
         self._early_scores: list[tuple[str, float, bool]] = []
         self.local = RunSession(options)
         self.session: Session = self.local
@@ -130,7 +135,8 @@ class Engine:
             self.close()
             raise
 
-    def start(self) -> None:
+    def start(self, *, is_script: bool = True) -> None:
+        """Join the run. The built-in trainer is no script, and sees to its own files."""
         self.check_not_started("Create a new Learner to join again.")
         with self.closing_on_error():
             self.local.connect_ranks()
@@ -147,16 +153,31 @@ class Engine:
                 (self.options.log or default_log(self.options.hello.id, "info")).info("script.not_alone", text=text)
             with self._gate:
                 self.session.start()
+            if is_script:
+                self._keep_files()
             for metric, score, is_greater in self._early_scores:
                 self.session.is_best(metric, score, greater_is_better=is_greater)
             if not self.options.is_alone:
                 self._start_hooks()
                 self._gate.open(self.session.label, self._leave_and_close, has_ranks=access.has_ranks)
 
+    def _keep_files(self) -> None:
+        """Keep what other processes of the run have written. On all ranks."""
+        keeper = FileKeeper.current
+        if self.session is not self.local:
+            keeper.train_alone()
+            return
+        store = self.broadcast(self.parts.store if self.is_leader else None)
+        keeper.join(store, self.parts.log if self.is_leader else default_log(self.session.label))
+        self.after_sync.append(keeper.settle)
+        self.resources.callback(keeper.settle)
+
     def drain(self, timeout_seconds: float | None = None) -> bool:
         self._check_not_validating()
         self._stop_hooks()
         is_settled = self.session.drain(timeout_seconds)
+        while self.after_drain:
+            self.after_drain.pop()()
         self.exit_if_signalled()
         return is_settled
 
@@ -173,6 +194,8 @@ class Engine:
             session.drain(timeout_seconds, is_final_wanted=True)
             for call in self.on_final_weights:
                 call()
+            while self.after_drain:
+                self.after_drain.pop()()
             self.exit_if_signalled()
         return bool(session.holds_final)
 
@@ -199,7 +222,6 @@ class Engine:
                 self.poll()
                 self.exit_if_signalled()
                 return
-        self.has_best_model = False
         with self._gate:
             for call in self.before_step:
                 call()
@@ -227,6 +249,8 @@ class Engine:
     def flush(self, timeout_seconds: float = 0.0) -> bool:
         self._check_not_validating()
         with self._gate:
+            for call in self.before_flush:
+                call()
             is_merged = self.session.flush(timeout_seconds)
         self._follow_run()
         return is_merged
@@ -253,13 +277,13 @@ class Engine:
             return False
         for call in self.before_best:
             call()
-        is_best = self.session.is_best(metric, float(score), greater_is_better=greater_is_better)
-        self.has_best_model |= is_best
-        return is_best
+        return self.session.is_best(metric, float(score), greater_is_better=greater_is_better)
 
     def finish(self) -> None:
         self.session.finish()
         self.has_called_finish = True
+        for call in self.after_finish:
+            call()
 
     def poll(self) -> None:
         self.session.poll()

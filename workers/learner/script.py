@@ -1,12 +1,10 @@
 """Start the engine for a script's own loop, with what a framework or the built-in trainer would see to itself."""
 
-from dataclasses import replace
 from functools import partial
 
 import torch
 
 from isles.workers.learner.checks.own_counts import FallingRate, IgnoredEnd
-from isles.workers.learner.checks.patience import patience_refusal
 from isles.workers.learner.checks.schedulers import SchedulerCheck
 from isles.workers.learner.engine import Engine
 from isles.workers.learner.identity import learner_seed
@@ -38,8 +36,6 @@ class ScriptDriver:
                 engine.start()
                 self._start_rates()
                 return
-            if options.new_run is not None and not options.new_run.refusal:
-                options.new_run = replace(options.new_run, refusal=patience_refusal())
             self.schedulers = SchedulerCheck(rates)
             start_averages = prepare_averages(engine)
             engine.start()

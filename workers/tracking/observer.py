@@ -101,14 +101,14 @@ class Observer:
     def _own_path(self, given: Any) -> str:
         """Return the absolute path of a file that the script uses in a project, or else an empty string."""
         path = "" if isinstance(given, int) else os.path.abspath(os.fsdecode(given))
-        is_own = (path.startswith(self._projects) or path in self._named) and not _is_installed(path)
+        is_own = (path.startswith(self._projects) or path in self._named) and not is_installed(path)
         return path if is_own and not is_called_by_isles(sys._getframe(3)) else ""  # noqa: SLF001
 
     def _add_code(self, path: str) -> None:
         if not path.endswith(".py"):
             return
         path = os.path.abspath(path)
-        if _is_installed(path):
+        if is_installed(path):
             path = self._source_of(path)
         if path and self._is_new(path, "code") and (path.startswith(self._projects) or self._add_project(path)):
             self._record(path, file_digest(path))
@@ -168,17 +168,24 @@ class Observer:
                 record_states(self._journal, [(name, state)])
 
 
-def _is_installed(path: str) -> bool:
+def is_installed(path: str) -> bool:
     return path.startswith((STANDARD_LIBRARY, *ISLES_FOLDERS)) or any(one in path for one in PACKAGE_FOLDERS)
 
 
-def is_called_by_isles(frame: FrameType | None) -> bool:
-    """Return whether the nearest caller outside the standard library is isles, as for keys and checkpoints."""
-    while frame is not None:
-        if (package := str(frame.f_globals.get("__name__")).partition(".")[0]) not in sys.stdlib_module_names:
-            return package == "isles"
+def nearest_caller(frame: FrameType | None) -> FrameType | None:
+    """Return the nearest frame that is neither of the standard library, nor of a module that `PASSES_CALLS_ON`."""
+    while frame is not None and (_package_of(frame) in sys.stdlib_module_names or "PASSES_CALLS_ON" in frame.f_globals):
         frame = frame.f_back
-    return False
+    return frame
+
+
+def is_called_by_isles(frame: FrameType | None) -> bool:
+    """Return whether the nearest caller is isles, as for keys and checkpoints."""
+    return (caller := nearest_caller(frame)) is not None and _package_of(caller) == "isles"
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def start(imported: Iterable[object]) -> None:

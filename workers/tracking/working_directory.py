@@ -13,7 +13,9 @@ from typing import Final
 
 from isles.proto.runtime.atomic_files import sync_path
 from isles.proto.runtime.file_locks import WORKER_LOCK, open_folder, wait_for_lock
+from isles.workers.tracking.file_records import RECORDS_FOLDER
 from isles.workers.tracking.journal import append_journal, read_journal
+from isles.workers.tracking.replaced_files import REPLACED_FOLDER
 
 ENTRIES_MAX: Final = 1000
 """A larger folder is data. One link stands for it, so that a start does not go through its files."""
@@ -76,7 +78,7 @@ class WorkingDirectory:
         """
         root, known, found = self.path, dict(read_journal(self.parent / PROJECT_JOURNAL)), {}
         for folder, folders, files in os.walk(root):
-            if WORKER_LOCK in files or Path(folder).name == "__pycache__":
+            if WORKER_LOCK in files or Path(folder).name in ("__pycache__", RECORDS_FOLDER):
                 folders.clear()
                 continue
             for path in (Path(folder, name) for name in (*folders, *files)):
@@ -131,6 +133,8 @@ class WorkingDirectory:
     def _entries(self, folder: Path) -> Iterator[tuple[Path, os.stat_result]]:
         """Yield each file of the source, and each folder that stays whole. Create the other folders."""
         for name in (folder / path.name for path in (self.source / folder).iterdir()):
+            if name.name in (RECORDS_FOLDER, REPLACED_FOLDER):  # of other runs, and a link would be read-only
+                continue
             source, target = self.source / name, self.path / name
             is_open = not source.is_symlink() and source.is_dir() and os.access(source, os.R_OK | os.X_OK)
             if is_open and not os.path.lexists(target) and _is_small(source):

@@ -21,6 +21,14 @@ def short_silence(monkeypatch):
     monkeypatch.setattr(thread, "LOST_SECONDS", 0.5)
 
 
+def judge(learner, score, number, **options):
+    """Call `is_best` in a step of this number, and end the turn."""
+    learner.engine.loop_number = number
+    is_best = learner.is_best(score, **options)
+    learner.engine.parts.best_scores.on_best.__self__.end()
+    return is_best
+
+
 def holds_final(cluster, script):
     final = cluster.parameters(script.learner.record).tensors()["0.weight"]
     return cluster.status().run_state.final_versions and torch.equal(script.state()["0.weight"], final)
@@ -43,7 +51,7 @@ def test_finish_and_break_leave_the_final_weights_and_give_the_others_their_last
     scripts = [Script(loop_cluster, name) for name in "ab"]
     [(left_at, is_first_best), (last, is_second_best)] = together(scripts, run)
     assert left_at < last == ENDLESS - 1
-    assert is_first_best != is_second_best
+    assert is_first_best or is_second_best
     assert are_equal(*(one.state() for one in scripts))
     assert holds_final(loop_cluster, scripts[0])
     assert loop_cluster.status().ended_by_worker == "a"
@@ -92,9 +100,9 @@ def test_both_calls_reach_the_broker_after_a_break(loop_cluster):
             script.train()
             break
     peer.steps(100)
-    assert peer.is_best(0.5)
-    assert [script.learner.is_best(score) for score in (0.6, 0.4)] == [False, True]
-    assert not peer.is_best(0.45)
+    assert judge(peer, 0.5, 1)
+    assert [judge(script.learner, score, 2) for score in (0.6, 0.4)] == [False, True]
+    assert not judge(peer, 0.45, 3)
     script.learner.finish()
     assert loop_cluster.status().ended_by_worker == "a"
 
@@ -103,7 +111,7 @@ def test_a_private_site_cannot_end_the_run_and_has_its_own_best(loop_cluster):
     first, second = (Script(loop_cluster, name, private_data=True, region=name).learner for name in "ab")
     for learner, score in ((first, 0.1), (second, 0.5)):
         learner.steps(100)
-        assert learner.is_best(score)
+        assert judge(learner, score, int(score > 0.1))
     with pytest.raises(UsageError, match="cannot end a run with private data"):
         first.finish()
     assert not first.is_finished
@@ -113,8 +121,8 @@ def test_the_best_score_holds_across_workers_and_restarts(loop_cluster):
     first, second = (Script(loop_cluster, name).learner for name in "ab")
     for learner in (first, second):
         learner.steps(100)
-    scores = [math.nan, math.inf, torch.tensor(0.5), 0.5, 0.75, math.nan, 0.25]
-    answers = [(first, second)[number % 2].is_best(score) for number, score in enumerate(scores)]
+    scores = [math.nan, math.inf, torch.tensor(0.5), 0.6, 0.5, math.nan, 0.25]
+    answers = [judge((first, second)[number % 2], score, number) for number, score in enumerate(scores)]
     assert answers == [False, False, True, False, False, False, True]
     assert [second.is_best(one, greater_is_better=True, metric="f1") for one in (0.5, 0.25, math.inf)] == [1, 0, 1]
     first.close()
@@ -127,6 +135,42 @@ def test_the_best_score_holds_across_workers_and_restarts(loop_cluster):
         [again.is_best(1, metric=str(number)) for number in range(40)]
 
 
+def test_every_worker_sees_an_improving_epoch_and_none_a_worse_one(loop_cluster):
+    scores = {"a": [0.9, 0.5, 0.45, 0.6, 0.48], "b": [0.95, 0.55, 0.4, 0.5, 0.6]}
+    learners = {name: Script(loop_cluster, name).learner for name in scores}
+    for learner in learners.values():
+        learner.steps(100)
+    answers = [[judge(learners[name], scores[name][epoch], epoch) for name in scores] for epoch in range(5)]
+    assert answers == [[True, True]] * 3 + [[False, False]] * 2
+
+
+def test_the_best_weights_stay_the_best_while_no_round_brings_others(loop_cluster):
+    learner, answers = Script(loop_cluster).learner, []
+    learner.steps(100)
+    for epoch, score in enumerate([0.5, 0.5, 0.6]):
+        with learner.validation():
+            answers.append(judge(learner, score, epoch))
+    assert [*answers, judge(learner, 0.5, 3)] == [True, True, False, False]
+
+
+def test_a_score_is_judged_with_the_number_of_its_step(loop_cluster):
+    script, peer = Script(loop_cluster), Script(loop_cluster, "b").learner
+    peer.steps(100)
+    answers = []
+    for step in script.learner.steps(100):
+        script.train()
+        if step == 0:
+            assert judge(peer, 0.5, 2)
+        elif step == 2:
+            answers.append(script.learner.is_best(0.6))
+            assert judge(peer, 0.3, 2)
+        elif step == 3:
+            answers.append(script.learner.is_best(0.4))
+            peer.drain()
+            script.learner.finish()
+    assert answers == [True, False]
+
+
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_in_an_outage_a_worker_judges_by_what_it_knows_and_tells_the_broker_later(
     loop_cluster, tmp_path, short_silence, is_killed
@@ -137,10 +181,10 @@ def test_in_an_outage_a_worker_judges_by_what_it_knows_and_tells_the_broker_late
         return learner
 
     first = join("a")
-    assert first.is_best(0.5)
+    assert judge(first, 0.5, 0)
     second = join("b")
     loop_cluster.kill_broker()
-    assert [second.is_best(score) for score in (0.6, 0.4, 0.45, 0.3)] == [False, True, False, True]
+    assert [judge(second, score, 1) for score in (0.6, 0.4, 0.45, 0.3)] == [False, True, False, True]
     if is_killed:
         second.close()
     loop_cluster.start_broker()

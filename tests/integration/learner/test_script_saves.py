@@ -1,30 +1,36 @@
-"""Workers that share a folder save in turn, and lose neither the best model nor the optimizer's state."""
+"""Workers that share a folder save in turn and whole, and lose neither the best model nor the optimizer's state."""
 
 # ruff: noqa: TID251 - these are a script's own calls of torch.save
 
+import copy
 import io
+import itertools
 import os
 import shutil
-from contextlib import suppress
+import signal
+import stat
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
-from filelock import FileLock, Timeout
-from safetensors.torch import save_file
-from torch import nn
+from safetensors.torch import load_file, save_file
 
 from isles.proto.run.record import Budget
-from isles.workers.learner.loop import replaced_files, script_saves
-from isles.workers.learner.loop.replaced_files import FOLDER_NAME, ReplacedFiles, Save
+from isles.proto.runtime.file_locks import is_locked, try_lock
+from isles.workers.learner.loop import save_turns
+from isles.workers.learner.loop.save_ranks import SaveRank
 from isles.workers.learner.loop.save_turns import SaveTurns
 from isles.workers.learner.loop.script_saves import ScriptSaves
-from support.loop_scripts import Script
+from isles.workers.tracking.file_keeper import FileKeeper
+from isles.workers.tracking.file_records import RECORDS_FOLDER
+from isles.workers.tracking.replaced_files import REPLACED_FOLDER
+from support.loop_scripts import Script, are_equal, loader, together
 
 
 def with_torch(value, name):
-    torch.save(torch.tensor(value), name)
+    torch.save([value, torch.zeros(4)], name)
 
 
 def with_safetensors(value, name):
@@ -33,7 +39,11 @@ def with_safetensors(value, name):
 
 def into_open_file(value, name):
     with open(name, "wb") as file:
-        torch.save(torch.tensor(value), file)
+        torch.save([value, torch.zeros(4)], file)
+
+
+def into_dropped_file(value, name):
+    torch.save(value, Path(name).open("wb"))  # noqa: SIM115
 
 
 def by_renaming(value, name):
@@ -43,67 +53,89 @@ def by_renaming(value, name):
 
 def by_copying(value, name):
     with_torch(value, "partial")
-    shutil.copyfile("partial", name)
+    shutil.copy2("partial", name)
     os.remove("partial")
 
 
-WAYS = [with_torch, with_safetensors, into_open_file, by_renaming, by_copying]
+def as_text(value, name):
+    Path(name).write_text(str(value))
+
+
+WAYS = [
+    with_torch,
+    with_safetensors,
+    into_open_file,
+    pytest.param(into_dropped_file, marks=pytest.mark.filterwarnings("ignore::ResourceWarning")),
+    by_renaming,
+    by_copying,
+]
+FINAL = {"end": "100 0", "is_final": True}
 
 
 @pytest.fixture(autouse=True)
 def notices(tmp_path, monkeypatch):
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
-    monkeypatch.setattr(script_saves, "_thread", type(script_saves._thread)())
     return []
 
 
 @pytest.fixture
 def start(notices):
-    def start(writer, num_steps=100, final="", store="store"):
-        log = SimpleNamespace(warning=lambda _, text: notices.append(text))
-        state = Save(writer=writer, num_steps=num_steps, final=final)
-        return ScriptSaves(SaveTurns(Path.cwd(), store), ReplacedFiles(Path.cwd(), store, log), lambda: state)
+    """Make this process the one of a worker, whose state is `rank`."""
+    keepers, log = {}, SimpleNamespace(warning=lambda _, text: notices.append(text), info=lambda *_, **__: None)
+
+    def start(worker, **rank):
+        FileKeeper.current = keepers.setdefault(worker, FileKeeper())
+        FileKeeper.current.started_unix = 0
+        FileKeeper.current.join("store", log)
+        state = SaveRank(worker=worker, **{"num_steps": 100} | rank)
+        return ScriptSaves(SaveTurns(Path.cwd(), "store"), lambda: state)
 
     return start
 
 
 @pytest.fixture
 def save_as(start):
-    def save_as(writer, value, name="best.pt", way=with_torch, **state):
-        saves = start(writer, **state)
+    def save_as(worker, value, name="best.pt", way=with_torch, score=None, earlier_score=None, **rank):
+        saves = start(worker, **rank)
+        if earlier_score is not None:
+            saves.on_best("min loss", earlier_score, list)
+            saves.end()
+        if score is not None:
+            saves.on_best("min loss", score, list)
         way(value, name)
         saves.end()
+        FileKeeper.current.settle()
         return Path(name).read_bytes()
 
     return save_as
 
 
 def kept():
-    return {path.read_bytes() for path in Path(FOLDER_NAME).glob("*/*/*")}
+    return {path.read_bytes() for path in Path(REPLACED_FOLDER).glob("*/*")}
 
 
 def is_turn_taken(store="store"):
-    with suppress(Timeout), FileLock(f".isles-{store}.lock", timeout=0):
-        return False
-    return True
+    return is_locked(Path(f".isles-{store}.lock"))
+
+
+# ---------------------------------------------------------------------------------------------------------------- turns
 
 
 @pytest.mark.parametrize(
     "save",
-    [lambda _: torch.save(1, "one.pt"), lambda _: torch.save(1, io.BytesIO()), nn.Module.state_dict],
+    [lambda _: torch.save(1, "one.pt"), lambda _: torch.save(1, io.BytesIO()), ScriptSaves.on_state_dict],
     ids=["save", "buffer", "state_dict"],
 )
 def test_a_turn_lasts_from_the_first_save_to_its_end(start, save):
-    model, saves = nn.Sequential(nn.Linear(2, 2)), start("a")
-    saves.begin(model)
-    model(torch.randn(2, 2))
+    saves = start("a")
+    saves.begin()
     assert not is_turn_taken()
-    save(model)
+    save(saves)
     assert is_turn_taken()
     saves.end()
     assert not list(Path().glob("*.lock"))
-    model.state_dict()
+    saves.on_state_dict()
     assert not is_turn_taken()
 
 
@@ -117,81 +149,190 @@ def test_two_learners_of_a_process_share_a_turn():
     assert not is_turn_taken()
 
 
+@pytest.fixture
+def waits(monkeypatch):
+    """Let each pause for a turn take the whole limit, and no time."""
+    waits = []
+    clock = SimpleNamespace(sleep=waits.append, monotonic=lambda: len(waits) * save_turns.WAIT_SECONDS)
+    monkeypatch.setattr(save_turns, "time", clock)
+    return waits
+
+
+def test_a_frozen_worker_costs_the_others_one_wait_in_all(save_as, waits):
+    with open(".isles-store.lock", "a") as frozen:
+        assert try_lock(frozen)
+        for value, worker in enumerate("abab"):
+            save_as(worker, value)
+    assert len(waits) == 1
+
+
+def test_a_worker_that_has_lost_its_turn_waits_for_another_and_ends_only_its_own(waits):
+    turns = SaveTurns(Path.cwd(), "store")
+    for go_on, num_waits in ((turns.end, 0), (turns.take, 1)):
+        turns.take()
+        os.remove(".isles-store.lock")
+        with open(".isles-store.lock", "a") as other:
+            assert try_lock(other)
+            go_on()
+            assert (is_turn_taken(), len(waits)) == (True, num_waits)
+    turns.end()
+
+
+# ---------------------------------------------------------------------------------------------------------- whole files
+
+
+class Interruption:
+    def __init__(self, call):
+        self._call = call
+
+    def __reduce__(self):
+        self._call()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("way", [with_torch, into_open_file])
+def test_a_kill_in_a_save_leaves_the_earlier_file_and_the_next_save_cleans_up(save_as, way):
+    earlier = save_as("a", 1, way=way, score=0.5)
+    if not (child := os.fork()):
+        try:
+            save_as("b", Interruption(lambda: os.kill(os.getpid(), signal.SIGKILL)), way=way, score=0.3)
+        finally:
+            os._exit(1)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
+    assert Path("best.pt").read_bytes() == earlier
+    assert save_as("c", 2, way=way, score=0.6) == earlier != save_as("c", 3, way=way, score=0.4)
+    assert set(os.listdir()) == {"best.pt", RECORDS_FOLDER, REPLACED_FOLDER}
+
+
+@pytest.mark.parametrize("way", [with_torch, into_open_file])
+def test_a_save_that_fails_leaves_the_earlier_file_and_its_score_does_not_count(start, save_as, way):
+    earlier, saves, counted = save_as("a", 1, way=way, score=0.5), start("a"), []
+    saves.on_best("min loss", 0.3, lambda: counted.append(0.3))
+    with pytest.raises(ZeroDivisionError):
+        way(Interruption(lambda: 1 / 0), "best.pt")
+    saves.end()
+    assert (Path("best.pt").read_bytes(), counted) == (earlier, [])
+
+
+def test_a_save_has_the_bytes_and_the_mode_of_a_plain_one_and_follows_links(save_as):
+    with_torch(1, "best.pt")
+    plain = Path("best.pt").read_bytes()
+    os.chmod("best.pt", 0o640)
+    assert save_as("a", 1) == plain
+    Path("link.pt").symlink_to("best.pt")
+    assert save_as("a", 2, "link.pt") == Path("best.pt").read_bytes() != plain
+    assert stat.S_IMODE(os.stat("best.pt").st_mode) == 0o640
+    with_torch(1, os.devnull)
+    with pytest.raises(RuntimeError, match="missing"):
+        with_torch(1, "missing/best.pt")
+    assert not os.path.exists(REPLACED_FOLDER)
+
+
+def test_a_file_that_is_left_open_is_in_place_when_the_turn_ends(start):
+    saves = start("a")
+    saves.on_best("min loss", 0.5, list)
+    with open("best.bin", "wb", buffering=0) as file:
+        assert file.name == "best.bin"
+        saves.end()
+        file.write(b"later")
+    assert Path("best.bin").read_bytes() == b"later"
+
+
+@pytest.mark.parametrize(
+    ("calls", "is_counted"), [("", True), ("copy", False), ("copy save", True), ("copy thread", True)]
+)
+def test_a_score_counts_when_its_turn_ends_unless_the_model_is_only_in_memory(start, calls, is_counted):
+    saves, counted = start("a"), []
+    saves.on_best("min loss", 0.5, lambda: counted.append(0.5))
+    if "copy" in calls:
+        saves.on_state_dict()
+    if "save" in calls:
+        with_torch(1, "best.pt")
+    assert not counted
+    saves.end()
+    if "thread" in calls:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(with_torch, 1, "best.pt").result()
+    saves.end()
+    assert counted == [0.5] * is_counted
+
+
+# ---------------------------------------------------------------------------------------------------------------- ranks
+
+
+@pytest.mark.parametrize("way", [*WAYS, as_text])
+def test_a_worse_model_never_replaces_a_better_one(save_as, notices, way):
+    first = save_as("a", 1, way=way, score=0.5)
+    best = save_as("b", 2, way=way, score=0.3)
+    assert save_as("c", 3, way=way, score=0.4) == best != first
+    assert not os.path.exists("partial")
+    assert first in kept()
+    assert way is as_text or not notices
+    assert save_as("c", 4, way=way) != best, "a save without a score, as of the latest checkpoint"
+
+
 @pytest.mark.parametrize("way", WAYS)
-def test_the_last_file_of_each_process_is_kept_and_announced_once(save_as, notices, way):
+def test_the_last_model_of_each_process_is_kept(save_as, notices, way):
     save_as("a", 9, way=way)
     save_as("a", 8, way=way)
-    assert (kept(), notices) == (set(), [])
+    assert (os.path.exists(REPLACED_FOLDER), notices) == (False, [])
     save_as("b", 7, way=way)
     of_a, of_b = save_as("a", 1, way=way), save_as("b", 6, way=way)
     assert save_as("restarted", 5, way=way) not in kept()
     assert kept() == {of_a, of_b}
-    (notice,) = notices
-    assert all(word in notice for word in ("best_loss", "learner.is_best", FOLDER_NAME))
+    assert all(word in notices[0] for word in ("best.pt", "best_loss", "learner.is_best", REPLACED_FOLDER))
 
 
 @pytest.mark.long
-def test_the_weights_of_save_pretrained_are_kept(save_as):
+def test_the_weights_of_save_pretrained_are_kept_and_ranked(save_as):
     transformers = pytest.importorskip("transformers")
 
     def save(_, name):
         config = transformers.BertConfig(vocab_size=4, hidden_size=4, num_hidden_layers=0, num_attention_heads=1)
         transformers.BertModel(config).save_pretrained(Path(name).parent)
 
-    first, second = (save_as(writer, None, "best/model.safetensors", save) for writer in "ab")
-    assert kept() == {first} != {second}
-
-
-def test_nothing_is_kept_of_an_equal_file_another_run_or_a_text(save_as, notices):
-    save_as("a", 1, store="earlier")
-    for writer in "bc":
-        save_as(writer, 2)
-        save_as(writer, writer, "notes.txt", lambda text, name: Path(name).write_text(text))
-    assert (kept(), notices) == (set(), [])
-
-
-def test_a_script_that_asks_for_the_best_keeps_nothing(start, save_as, notices):
-    save_as("a", 2)
-    saves = start("b")
-    saves.before_best()
-    with_torch(1, "best.pt")
-    saves.end()
-    assert (kept(), notices) == (set(), [])
-
-
-@pytest.mark.long
-def test_many_workers_and_names_do_not_push_the_best_file_out(save_as):
-    save_as("first", 1)
-    best = save_as("first", 0)
-    for number in range(2, 40):
-        for name in ("best.pt", "last.pt", "last.pt"):
-            save_as(f"w{number}", number, name)
-        for writer in "ab":
-            save_as(writer, ord(writer), f"epoch-{number}.pt")
-    assert best in kept()
-    assert len(list(Path(FOLDER_NAME).glob("*/*/*"))) == replaced_files.FILES_MAX
-
-
-def test_a_full_disk_keeps_nothing_and_still_saves(save_as, notices, monkeypatch):
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1000))
-    assert save_as("a", 1) != save_as("b", 2)
-    assert (kept(), notices) == (set(), [])
+    scores = {"a": 0.5, "b": 0.3, "c": 0.4}
+    first, second, third = (save_as(one, None, "best/model.safetensors", save, scores[one]) for one in scores)
+    assert kept() == {first} != {second} == {third}
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_a_worker_with_few_steps_leaves_a_file_with_the_same_final_weights(save_as, notices, way):
-    trained = save_as("a", 1, way=way, final="9")
-    assert save_as("b", 2, way=way, num_steps=3, final="9") == trained
-    assert save_as("c", 2, way=way, num_steps=0, final="9") == trained
-    assert (kept(), notices) == (set(), [])
-    assert save_as("b", 2, way=way, num_steps=3, final="raised budget") != trained
+    trained = save_as("a", 1, way=way, **FINAL)
+    assert save_as("b", 2, way=way, num_steps=3, **FINAL) == trained
+    assert save_as("c", 2, way=way, num_steps=0, **FINAL) == trained
+    assert (os.path.exists(REPLACED_FOLDER), notices) == (False, [])
+    assert save_as("b", 2, way=way, num_steps=3, end="200 0", is_final=True) != trained
 
 
 def test_final_weights_replace_older_ones_and_a_file_that_has_changed(save_as):
-    assert save_as("a", 1) != save_as("b", 2, num_steps=0, final="9")
-    trained = save_as("a", 3, final="9")
-    os.utime("best.pt", (0, 0))
-    assert save_as("b", 2, num_steps=0, final="9") != trained
+    assert save_as("a", 1, score=0.1) != save_as("b", 2, num_steps=0, **FINAL)
+    assert save_as("a", 1, earlier_score=0.1, end="100 0") != save_as("b", 2, num_steps=0, **FINAL)
+    save_as("a", 3, **FINAL)
+    os.truncate("best.pt", 10)
+    assert len(save_as("b", 2, num_steps=0, **FINAL)) > 10
+
+
+@pytest.mark.parametrize("way", [with_torch, as_text])
+@pytest.mark.parametrize("state", [FINAL, {"end": "100 0", "is_restored": True}], ids=["final", "restored"])
+def test_after_the_loop_the_worker_with_the_best_copy_has_the_last_word(save_as, way, state):
+    assert save_as("a", 1, way=way, earlier_score=0.5, **state) != (
+        best := save_as("b", 2, way=way, earlier_score=0.3, num_steps=1, **state)
+    )
+    assert save_as("c", 3, way=way, earlier_score=0.4, **state) == best
+    assert save_as("restarted", 4, way=way, **state) == best
+    assert way is with_torch or kept() == {b"1", b"3", b"4"}
+
+
+def test_a_finished_run_that_is_started_again_writes_its_report_anew(start, save_as):
+    save_as("a", 1, "report.txt", as_text, earlier_score=0.5, **FINAL)
+    start("again", num_steps=0, **FINAL)
+    FileKeeper.current.started_unix = os.path.getmtime("report.txt") + 1
+    as_text(2, "report.txt")
+    assert (Path("report.txt").read_text(), kept()) == ("2", {b"1"})
+
+
+# ------------------------------------------------------------------------------------------------------------- in a run
 
 
 @pytest.mark.long
@@ -235,9 +376,61 @@ def test_a_score_is_judged_in_a_turn_that_ends_when_the_worker_trains_or_waits(l
     train = (lambda: next(steps)) if has_steps else lambda: learner.step(1)
     train()
     for go_on in (train, learner.flush, learner.close if has_steps else learner.drain):
-        for call in learner.engine.before_best:
-            call()
+        learner.is_best(1)
         assert is_turn_taken(learner.engine.parts.store)
         script.train()
         go_on()
         assert not is_turn_taken(learner.engine.parts.store)
+
+
+@pytest.mark.long
+@pytest.mark.in_ci("steps-load save finish break", "epochs-finish load break save")
+@pytest.mark.parametrize(
+    "calls", ["load save finish break", "finish load break save", "load finish save break", "load finish"]
+)
+@pytest.mark.parametrize("kind", ["steps", "epochs"])
+def test_weights_that_are_restored_at_an_early_stop_stay_in_the_model_and_its_file(loop_cluster, kind, calls):
+    best, calls = {}, calls.split()
+
+    def run(script, meet):
+        learner, model = script.learner, script.model
+        actions = {
+            "load": lambda: model.load_state_dict(best),
+            "finish": learner.finish,
+            "save": lambda: save_file(script.state(), "model.safetensors"),
+        }
+        shared = learner.share(loader(80)) if kind == "epochs" else [[None]]
+        for count, _ in enumerate(learner.epochs(10**4) if kind == "epochs" else learner.steps(10**6)):
+            meet()
+            for [rows] in shared:
+                script.train(rows)
+            if learner.name == "a" and count == 0:
+                best.update({name: one.clone() for name, one in model.state_dict().items()})
+            elif learner.name == "a" and count == 3:
+                for call in itertools.takewhile(lambda call: call != "break", calls):
+                    actions[call]()
+                if "break" in calls:
+                    break
+        if learner.name == "b" or calls[-1] != "break":
+            actions["save"]()
+        learner.close()
+
+    first, second = scripts = [Script(loop_cluster, name) for name in "ab"]
+    together(scripts, run)
+    assert are_equal(first.state(), best)
+    assert are_equal(load_file("model.safetensors"), best)
+    final = loop_cluster.parameters(second.learner.record).tensors()["0.weight"]
+    assert torch.equal(second.state()["0.weight"], final)
+    assert not torch.equal(best["0.weight"], final)
+
+
+@pytest.mark.long
+def test_weights_that_are_restored_in_the_last_pass_keep_their_buffers(loop_cluster):
+    script = Script(loop_cluster)
+    best, expected = copy.deepcopy(script.model.state_dict()), script.state()
+    for step in script.learner.steps(10):
+        script.train()
+        if step == 9:
+            script.model.load_state_dict(best)
+            script.backward()
+    assert are_equal(script.state(), expected)

@@ -92,6 +92,10 @@ class LoadWatch(Check):
             if name not in self._loaded:
                 self._own[name].add(sample(parameter), is_reference=True)
 
+    def is_load_untrained(self) -> bool:
+        """Return whether the model holds loaded weights, from which no optimizer has stepped."""
+        return not self._trained_on and bool(self._in_effect())
+
     def after_step(self, step: StepReport) -> None:
         if self._own:
             self.before_checkpoint()
@@ -103,7 +107,8 @@ class LoadWatch(Check):
             raise ScriptError(
                 f"load_state_dict changed parameter {min(names)!r} after the Learner started, and the run would take "
                 "the change for training. Load weights before starting the Learner, or call drain() before loading. "
-                "To swap them temporarily, call wait_for_snapshot() first and restore them before the next step."
+                "To stop early on the loaded weights, call finish() before the next step or `break`. To swap them "
+                "temporarily, call wait_for_snapshot() first and restore them before the next step."
             )
         self._own.clear()
         self._loaded.clear()

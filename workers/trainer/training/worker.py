@@ -421,7 +421,7 @@ class _Worker:
             tokens, epochs = site_tokens(task), plan_epochs(self.config, task)
             options.hello = options.hello.changed(tokens_per_epoch=tokens)
             options.new_run = replace(options.new_run, tokens_per_epoch=tokens, epochs=epochs)
-        learner.engine.start()
+        learner.engine.start(is_script=False)
         return learner
 
 
