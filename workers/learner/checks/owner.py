@@ -126,6 +126,10 @@ class Checks:
         if self._after_step:
             self._loads.take_reference()
 
+    def has_loaded_weights(self) -> bool:
+        """See `LoadWatch.is_load_untrained`."""
+        return bool(self._after_step) and self._loads.is_load_untrained()
+
     def find_suspects(self) -> None:
         """See `StateAudit.find_suspects`. Any thread may call it."""
         if self._audit is not None:

@@ -102,7 +102,8 @@ class RunLoop(ABC):
         numbers = self._iterate()
         watch_caller()
         try:
-            for number in numbers:  # noqa: UP028 - `yield from` would close it before this can tell why
+            for number in numbers:  # `yield from` would close it before this can tell why
+                self.engine.loop_number = number
                 yield number
         except GeneratorExit:
             if os.getpid() != self._pid:
@@ -187,7 +188,7 @@ class RunLoop(ABC):
         if self._watch is not None:
             self._watch.end_epoch()
         if self._saves is not None:
-            self._saves.begin(self.engine.options.model)
+            self._saves.begin()
 
     def end_epoch(self) -> None:
         """End the code of an epoch, after which others follow."""
@@ -259,7 +260,7 @@ class RunLoop(ABC):
         if self.engine.view.num_steps and not self.passes.has_ever_stepped and self.passes.is_overdue:
             raise _no_step_error()
         if self._saves is not None:
-            self._saves.begin(self.engine.options.model)
+            self._saves.begin()
 
     def _end_loop(self) -> None:
         self.is_in_last_pass = False
