@@ -41,8 +41,16 @@ def unchanged(model: nn.Module, optimizers: Sequence[Optimizer], *, are_steps_hi
                 with torch.inference_mode(buffer.is_inference()):
                     overwrite(buffer, values)
 
+    def follow_load(loaded: nn.Module, _keys: object) -> None:
+        for module, name, buffer, values in buffers:
+            if module is loaded and getattr(module, name).shape == buffer.shape:
+                with torch.inference_mode(values.is_inference()):
+                    values.copy_(local(getattr(module, name).data))
+
     with ExitStack() as hooks:
         hooks.callback(restore_buffers)
+        for owner in {module for module, *_ in buffers}:  # a script may restore its best model
+            hooks.enter_context(uncopied(owner.register_load_state_dict_post_hook(follow_load)))  # type: ignore[no-untyped-call]
         if buffers:  # a new hook may compile the model again
             hooks.enter_context(uncopied(nn.Module.register_forward_hook(model, restore_buffers)))
             hooks.enter_context(uncopied(model.register_state_dict_pre_hook(restore_deferred)))  # type: ignore[no-untyped-call]
