@@ -574,13 +574,12 @@ class Learner:
         return self.engine.validation()
 
     def is_best(self, score: SupportsFloat, *, greater_is_better: bool = False, metric: str = "score") -> bool:
-        """Return whether a score is the run's best so far, over all workers and restarts. Save the model if it is.
+        """Return whether a score improves on the run's earlier ones. Save or copy the model if it does.
 
-        It replaces a variable such as `best_loss`, which would cover only one process. NaN is never the best. Call
-        it on the first rank or on all; the first one's score counts. Before the loop, it only notes a score, such as
-        that of a checkpoint, and returns False.
-
-        Do not count patience by it: another worker may just have reported the same progress.
+        It replaces a variable such as `best_loss`, which would cover only one process, and you can count patience by
+        it. It may be true on several workers in one epoch, but a worse model never replaces a better one's file. NaN
+        is never the best. Call it on the first rank or on all; the first one's score counts. Before the loop, it only
+        notes a score, such as that of a checkpoint, and returns False.
 
         Example:
             With any metric:
@@ -598,8 +597,9 @@ class Learner:
     def finish(self) -> None:
         """End the run for all workers, as `isles finish` does. Call it where the script stops early.
 
-        Every loop then ends on the run's final weights, also this one if it is left with `break`. With several ranks,
-        call it on all of them.
+        Every loop then ends on the run's final weights, also this one if it is left with `break`. Weights that the
+        script has loaded since its last step, such as its best ones, stay in this worker's model instead. With several
+        ranks, call it on all of them.
         """
         self.engine.finish()
 
