@@ -8,6 +8,7 @@ never fails the script's own call.
 import atexit
 import os
 import secrets
+import shutil
 import sys
 import tempfile
 import threading
@@ -19,10 +20,11 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
+from isles.proto.runtime.staging import staged_file
 from isles.workers.tracking.file_records import FileRecord, FileRecords
 from isles.workers.tracking.observer import GENERATED, is_called_by_isles, is_installed, nearest_caller
 from isles.workers.tracking.open_logs import append_from_now_on
-from isles.workers.tracking.replaced_files import ReplacedFiles, continues
+from isles.workers.tracking.replaced_files import ReplacedFiles, continues, is_text
 from isles.workers.tracking.used_files import JOURNAL_VARIABLE
 
 if TYPE_CHECKING:
@@ -76,6 +78,9 @@ class FileKeeper:
         """Become a process of the run with this store."""
         with self._lock:
             self.run, self._log = run, log
+            for kept in self._kept.values():
+                with suppress(OSError):
+                    self._bring_back_ranked(kept)
             early, self._early = self._early, {}
             for records, own in early.values():
                 with suppress(OSError):
@@ -85,6 +90,17 @@ class FileKeeper:
                     records.write(replace(found, run=run, is_shared=found.is_shared or not self._is_writer(found)))
             FileRecords().forget_deleted()
             self.settle()
+
+    def _bring_back_ranked(self, kept: _Kept) -> None:
+        """Undo a save from before the join, such as of the initial weights, over the run's best or final model."""
+        records, record = kept.records, kept.record
+        path, found = (records.root / record.name).resolve(), records.read(record.name)
+        is_latest = path in self._early and found is not None and (found == record or self._is_writer(found))
+        if is_latest and record.ranks and record.is_of(self.run) and not is_text(kept.place):
+            with staged_file(path) as new:
+                shutil.copy2(kept.place, new)
+            records.write(record)
+            del self._early[path]
 
     def train_alone(self) -> None:
         """Drop what was kept in case that this process would join a run."""
@@ -242,7 +258,7 @@ def script_file(given: Any, frame: FrameType | None) -> Path | None:
         return None
     if folders[:1] == ("..",) and path.is_relative_to(os.path.realpath(tempfile.tempdir or "/tmp")):  # noqa: S108
         caller = nearest_caller(frame)
-        return None if caller is None or is_installed(caller.f_code.co_filename) else path
+        return None if caller is not None and is_installed(caller.f_code.co_filename) else path
     return path
 
 
@@ -252,25 +268,19 @@ def _is_started_as_worker() -> bool:
     return JOURNAL_VARIABLE in os.environ or has_variables
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+def before_write(event: str, arguments: tuple[Any, ...], frame: FrameType) -> None:
+    """Handle the audit event of a rename, or of a file that `frame` opens for writing. Raises what that call will."""
     if event == "open":
-        if arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            with suppress(OSError, TypeError, ValueError):  # the script's own call would raise it
-                if path := script_file(arguments[0], sys._getframe().f_back):  # noqa: SLF001 - documented
-                    FileKeeper.current.on_open(path, arguments[2])
-    elif event == "os.rename":
-        with suppress(OSError, TypeError, ValueError):
-            if not os.path.islink(arguments[1]) and (path := script_file(arguments[1], sys._getframe().f_back)):  # noqa: SLF001
-                FileKeeper.current.on_rename(Path(os.fsdecode(arguments[0])).resolve(), path)
+        if path := script_file(arguments[0], frame):
+            FileKeeper.current.on_open(path, arguments[2])
+    elif not os.path.islink(arguments[1]) and (path := script_file(arguments[1], frame)):
+        FileKeeper.current.on_rename(Path(os.fsdecode(arguments[0])).resolve(), path)
 
 
 def _renew_after_fork() -> None:
     FileKeeper.current = FileKeeper(FileKeeper.current.run)
 
 
-def start() -> None:
-    """Follow this process's writes for good. Python cannot remove an audit hook."""
-    FileKeeper.current = FileKeeper()
-    os.register_at_fork(after_in_child=_renew_after_fork)
-    atexit.register(lambda: FileKeeper.current.settle())  # noqa: PLW0108 - a fork has another
-    sys.addaudithook(_audit)
+FileKeeper.current = FileKeeper()
+os.register_at_fork(after_in_child=_renew_after_fork)
+atexit.register(lambda: FileKeeper.current.settle())  # noqa: PLW0108 - a fork has another

@@ -33,7 +33,7 @@ class FileRecord:
     is_rewritten: bool = False
     """Whether a process has begun it twice, unlike a file that is named after its step or epoch."""
     ranks: dict[str, Any] = field(default_factory=dict)
-    """What the saves of a loop have noted, by the fingerprint of the content that they wrote."""
+    """For a best or final model: what the loop has noted, by the fingerprint of the content."""
 
     def is_of(self, run: str) -> bool:
         """Return whether the file may belong to a run. An empty name stands for any."""

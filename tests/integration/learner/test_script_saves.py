@@ -19,7 +19,7 @@ from safetensors.torch import load_file, save_file
 
 from isles.proto.run.record import Budget
 from isles.proto.runtime.file_locks import is_locked, try_lock
-from isles.workers.learner.loop import save_turns
+from isles.workers.learner.loop import save_turns, write_hooks
 from isles.workers.learner.loop.save_ranks import SaveRank
 from isles.workers.learner.loop.save_turns import SaveTurns
 from isles.workers.learner.loop.script_saves import ScriptSaves
@@ -269,6 +269,21 @@ def test_a_worse_model_never_replaces_a_better_one(save_as, notices, way):
     assert first in kept()
     assert way is as_text or not notices
     assert save_as("c", 4, way=way) != best, "a save without a score, as of the latest checkpoint"
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+@pytest.mark.parametrize("way", WAYS)
+def test_the_initial_weights_of_a_restarted_worker_do_not_replace_the_best(save_as, notices, way, has_joined):
+    best = save_as("a", 1, way=way, score=0.5)
+    if has_joined:
+        save_as("restarted", 0, way=way, is_starting=True)
+    else:
+        del write_hooks.thread.saves
+        FileKeeper.current = FileKeeper()
+        way(0, "best.pt")
+        FileKeeper.current.join("store", None)
+    assert (Path("best.pt").read_bytes(), kept(), notices) == (best, set(), [])
+    assert save_as("c", 3, way=way, score=0.6) == best
 
 
 @pytest.mark.parametrize("way", WAYS)

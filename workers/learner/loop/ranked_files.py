@@ -61,15 +61,16 @@ class RankedFiles:
         with suppress(OSError):
             old = _rank_of(path)
             ranks = {} if old is None else _noted(path, old)  # which a kill before the rename leaves there
+            ranks = {} if rank.is_plain else ranks | _noted(source, rank)
             is_better = old is not None and rank.has_better_score(old)
-            keeper.on_rename(source, path, ranks | _noted(source, rank), is_better=is_better)
+            keeper.on_rename(source, path, ranks, is_better=is_better)
             self.written[path] = rank
         return True
 
     def note(self, path: Path, rank: SaveRank) -> None:
         """Note the rank of a file that this worker has written in place."""
         with suppress(OSError):
-            FileKeeper.current.set_ranks(path, _noted(path, rank))
+            FileKeeper.current.set_ranks(path, {} if rank.is_plain else _noted(path, rank))
             self.written[path] = rank
 
     def _land(self, source: Path, path: Path, rank: SaveRank) -> None:

@@ -20,6 +20,8 @@ class SaveRank(BaseModel):
     """The last of each metric for which it has been true in this process."""
     end: str = ""
     """Once the worker's training is over: the run's budget and rollbacks, which change when the run goes on."""
+    is_starting: bool = False
+    """Whether this process has yet to take a step."""
     is_final: bool = False
     """Whether the worker has received the run's final weights."""
     is_restored: bool = False
@@ -27,7 +29,7 @@ class SaveRank(BaseModel):
 
     @property
     def is_plain(self) -> bool:
-        """Whether this is a save during training that has no score. It replaces any file."""
+        """Whether this is a save during training that has no score. Any other may replace it."""
         return not (self.scores or self.end)
 
     def has_better_score(self, other: SaveRank) -> bool:
@@ -45,6 +47,8 @@ class SaveRank(BaseModel):
             return False
         if self.has_better_score(new):
             return True
+        if new.is_plain:
+            return new.is_starting and bool(self.scores)  # a script may save its initial weights as the first best
         if not new.end or self.end != new.end:
             return False
         if self.is_restored != new.is_restored:  # only a worker whose own patience has ended may have restored

@@ -134,7 +134,7 @@ class ScriptSaves:
             self._open_files[path].close()
         if is_binary:
             self._before_binary(path)
-        if (rank := self._rank()).is_plain:
+        if (rank := self._rank()).is_plain and not self._files.is_outranked(path, rank):
             return None
         self._open_files[path] = until_closed
         until_closed.callback(self._open_files.pop, path)
@@ -147,7 +147,8 @@ class ScriptSaves:
         """Prepare a rename. If a better file is at `path`, remove `source` and return False."""
         if not is_text(source):
             self._before_binary(path)
-        return (rank := self._rank()).is_plain or self._files.admit(source, path, rank)
+        rank = self._rank()
+        return (rank.is_plain and not self._files.is_outranked(path, rank)) or self._files.admit(source, path, rank)
 
     def _before_binary(self, path: Path) -> None:
         self._has_saved = True
@@ -167,6 +168,7 @@ def guard_saves(engine: Engine) -> ScriptSaves | None:
     if not engine.is_leader:
         return None
     worker, scores = f"{engine.view.name}-{engine.options.hello.incarnation}", engine.parts.best_scores
+    first_steps = engine.view.num_steps
 
     def describe() -> SaveRank:
         record, is_over = engine.record, engine.session.has_left or engine.has_called_finish
@@ -174,6 +176,7 @@ def guard_saves(engine: Engine) -> ScriptSaves | None:
             worker=worker,
             num_steps=engine.view.num_steps,
             end=f"{record.budget.amount} {len(record.rollbacks)}" if is_over else "",
+            is_starting=engine.view.num_steps == first_steps,
             is_final=bool(engine.session.holds_final),
             is_restored=restored.has_loaded,
         )

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final, Protocol
 
+from isles.proto.errors import UsageError
 from isles.workers.learner import private_names
 from isles.workers.tracking.file_keeper import FileKeeper, script_file
 from isles.workers.tracking.observer import is_called_by_isles
@@ -27,7 +28,7 @@ PASSES_CALLS_ON: Final = True
 thread = threading.local()
 """Has the `saves` of the thread's last learner. They outlast it, since a script may save after its `with` block."""
 saved_elsewhere = threading.Event()
-"""Set once a thread without a learner has saved a model."""
+"""Set once another thread of a worker has saved a model."""
 
 
 class Saves(Protocol):
@@ -51,28 +52,40 @@ def current_saves() -> Saves | None:
 
 @cache
 def install() -> None:
-    @contextmanager
-    def open_torch_file(target: Any) -> Iterator[Any]:
-        with _saving(target) as place, open_plainly(place) as file:
-            yield file
-
-    def write_safetensors(tensors: Any, filename: Any, *arguments: Any, **options: Any) -> Any:
-        with nullcontext(filename) if is_called_by_isles(sys._getframe(2)) else _saving(filename) as place:  # noqa: SLF001
-            return write_plainly(tensors, place, *arguments, **options)
-
-    open_plainly = private_names.replace("open_torch_file", open_torch_file)
-    write_plainly = private_names.replace("write_safetensors", write_safetensors)
+    """Wrap all of them, for a worker that has joined."""
+    _wrap_torch()
+    _wrap_safetensors()
     builtins.open, io.open = _wrap_open(builtins.open), _wrap_open(io.open)
     os.rename, os.replace = _wrap_rename(os.rename), _wrap_rename(os.replace)
+
+
+@cache
+def _wrap_torch() -> None:
+    @contextmanager
+    def open_torch_file(target: Any) -> Iterator[Any]:
+        with _saving(target) as place, plain(place) as file:
+            yield file
+
+    plain = private_names.replace("open_torch_file", open_torch_file)
+
+
+@cache
+def _wrap_safetensors() -> None:
+    def write_safetensors(tensors: Any, filename: Any, *arguments: Any, **options: Any) -> Any:
+        with nullcontext(filename) if is_called_by_isles(sys._getframe(2)) else _saving(filename) as place:  # noqa: SLF001
+            return plain(tensors, place, *arguments, **options)
+
+    plain = private_names.replace("write_safetensors", write_safetensors)
 
 
 def _saving(target: Any) -> AbstractContextManager[Any]:
     if saves := current_saves():
         return saves.saving(target)
-    saved_elsewhere.set()
-    if isinstance(target, str | os.PathLike):
+    if FileKeeper.current.run:
+        saved_elsewhere.set()
+    if isinstance(target, str | os.PathLike) and (path := _script_file(target, None)):
         with suppress(OSError):
-            FileKeeper.current.on_open(Path(target).resolve(), os.O_TRUNC)
+            FileKeeper.current.on_open(path, os.O_TRUNC)
     return nullcontext(target)
 
 
@@ -138,7 +151,12 @@ def _is_plain_rename(source: Any, target: Any) -> bool:
     return not is_same_file and os.stat(source).st_dev == os.stat(os.path.dirname(os.path.abspath(target))).st_dev
 
 
-def _script_file(given: Any, frame: FrameType) -> Path | None:
+def _script_file(given: Any, frame: FrameType | None) -> Path | None:
     with suppress(OSError, TypeError, ValueError):  # the script's own call raises it
         return script_file(given, frame)
     return None
+
+
+with suppress(UsageError):  # `install` raises it. A script may save a model before it makes its Learner
+    _wrap_torch()
+    _wrap_safetensors()
