@@ -308,7 +308,7 @@ def test_a_copy_of_the_model_has_only_the_hooks_of_the_script(toy):
         return [list(table.values()) for table in tables if table]
 
     handle = toy.model[0].register_state_dict_pre_hook(print)
-    assert len(toy.model[0]._state_dict_pre_hooks) == 2
+    assert len(toy.model[0]._state_dict_pre_hooks) == 3
     assert filled_tables() == [[print]]
     handle.remove()
     assert filled_tables() == []
