@@ -11,6 +11,7 @@ import pytest
 from hypothesis import settings
 
 from isles.proto.runtime.exit_collection import skip_last_collection
+from isles.workers.tracking.file_keeper import FileKeeper
 from isles.workers.tracking.observer import Observer
 from support import speed
 from support.leaks import leak_watch, record_starts  # noqa: F401 - fixture
@@ -113,6 +114,16 @@ def _learners_as_processes():
     """Let a new learner in this process stand for a restarted worker, which may join a run that it has finished."""
     if module := sys.modules.get("isles.workers.learner.session.repeated_join"):
         module._LEFT = _Forgetful()
+
+
+@pytest.fixture(autouse=True)
+def _leave_run():
+    """Stop treating this process's files as those of a worker, after a test in which it has joined a run."""
+    yield
+    if module := sys.modules.get("isles.workers.learner.loop.write_hooks"):
+        vars(module.thread).clear()
+        module.saved_elsewhere.clear()
+    FileKeeper.current = FileKeeper()
 
 
 @pytest.fixture(autouse=True)
