@@ -116,6 +116,8 @@ def test_a_late_worker_takes_the_constrained_model_and_a_longer_run_goes_on_from
     later = train_steps(Script(loop_cluster, "c"), prune, 80)
     assert is_pruned(later)
     assert are_equal(later, exported(loop_cluster, script))
+    for learner in loop_cluster.learners:
+        learner.close()
     loop_cluster.close()
     assert run_command(["replay", str(loop_cluster.folder)]) == 0
 
@@ -161,3 +163,17 @@ def test_a_break_before_the_last_pass_says_that_the_model_may_not_obey(loop_clus
             script.learner.finish()
             break
     assert ["no worker has applied it" in text for text in warnings_of(log)] == [True]
+
+
+def test_weights_that_a_script_restores_before_finish_stay_in_its_model_and_out_of_the_run(loop_cluster):
+    script, best = Script(loop_cluster), {}
+    for step in script.learner.steps(100):
+        script.train()
+        prune(script)
+        if step == 10:
+            best = {name: one.clone() for name, one in script.model.state_dict().items()}
+        if step == 30:
+            script.model.load_state_dict(best)
+            script.learner.finish()
+    assert are_equal(script.state(), best)
+    assert not constrained_by(loop_cluster)
