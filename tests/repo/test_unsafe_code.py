@@ -67,6 +67,8 @@ NAMES_BY_VALUE = {
     "workers/learner/data/stream_stages.py": "what datasets asks of a stage of its own pipeline",
     "workers/integrations/lightning_callback.py": "two fixed attributes of the script's own loader",
     "workers/learner/loop/last_pass.py": "the buffers of the script's own model",
+    "workers/learner/loop/batch_reader.py": "the fixed attribute in which Fabric's loader counts its epochs",
+    "workers/learner/loop/library_loaders.py": "the table of methods of Accelerate and Fabric that wrap a loader",
     "workers/learner/loop/script_loader.py": "the attribute in which the script's wrapper holds its loader",
     "workers/learner/loop/shared_loader.py": "what the script asks of its own loader",
     "workers/learner/averages/tensors.py": "the tensors of the script's own average",

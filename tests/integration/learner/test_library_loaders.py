@@ -1,5 +1,6 @@
 """The loaders of Accelerate, Lightning Fabric and datasets work in a run as they do alone."""
 
+import inspect
 import os
 from itertools import islice
 from pathlib import Path
@@ -82,17 +83,25 @@ def test_accelerate_resumes_within_an_epoch_where_the_run_is(loop_cluster, accel
     assert len(skip_first_batches(loader(80), 4)) == 6
 
 
+shards, BATCHES_PER_SHARD, B, T = torch.arange(400).split(100), 12, 2, 4
+
+
+def batch_at(number):
+    shard, index = divmod(number % (len(shards) * BATCHES_PER_SHARD), BATCHES_PER_SHARD)
+    tokens = shards[shard][index * B * T : (index + 1) * B * T + 1]
+    return tokens[:-1].view(B, T), tokens[1:].view(B, T)
+
+
 def test_the_guides_recipe_gives_each_batch_of_token_shards_to_one_worker(loop_cluster):
     guide = (Path(__file__).parents[3] / "docs/guides/training-loop.md").read_text()
-    names = {"shards": torch.arange(400).split(100), "BATCHES_PER_SHARD": 12, "B": 2, "T": 4}
-    exec(guide.partition("### Token shards")[2].split("```")[1].removeprefix("python"), names)
+    assert inspect.getsource(batch_at) in guide
 
     def run(script, meet):
         seen = []
         for step in script.learner.steps(25):
             meet()
             for micro_step in range(2):
-                inputs, targets = names["batch_at"](step * 2 + micro_step)
+                inputs, targets = batch_at(step * 2 + micro_step)
                 assert torch.equal(inputs + 1, targets)
                 script.backward(inputs.flatten())
                 seen += inputs.flatten().tolist() * script.is_training
