@@ -34,7 +34,8 @@ class EpochLoop(RunLoop):
             what = "A stream" if loader.is_stream else "The loader's sampler"
             raise UsageError(
                 f"{what} has no known length, so learner.epochs cannot count it. Use learner.steps, or share "
-                "`range(batches_in_an_epoch)` instead, and take the loader's next batch for each of its numbers."
+                "`range(batches_in_an_epoch)` instead, and take the loader's next batch for each of its numbers. "
+                "Then shuffle the loader with learner.data_seed, since isles cannot divide it."
             )
         if not len(loader.original):
             raise UsageError("The shared loader has no batch. Lower the batch size, or unset drop_last.")
