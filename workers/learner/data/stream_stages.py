@@ -254,7 +254,7 @@ class Sealed:
         return getattr(object.__getattribute__(self, "_stage"), name)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._stage)
+        yield from self._stage
 
     def split_shard_indices_by_worker(self, *_: Any, **__: Any) -> list[int]:
         return [0]

@@ -59,10 +59,10 @@ class SharedLoader:
         if not torch.is_grad_enabled():
             loader.shown_length = 0
             yield from own_loads(loader)
-        if not self.has_loop:
+        if self._find_loop() is None:
             for load in own_loads(loader):
                 yield load
-                if self.has_loop:  # the script has loaded its first batch before the loop
+                if self._find_loop() is not None:  # the script has loaded its first batch before the loop
                     break
         yield from self._find_loop().batches(loader)
 
