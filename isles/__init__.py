@@ -15,7 +15,7 @@ lazy from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 lazy from isles.workers.trainer.tasks.base import BaseTask, Task
 lazy from isles.workers.trainer.tasks.transformers_task import TransformersTask
 
-__version__ = "0.15.0"
+__version__ = "0.16.0"
 __all__ = [
     "BaseTask",
     "Budget",
