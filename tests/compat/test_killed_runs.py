@@ -73,8 +73,8 @@ def test_a_run_that_was_killed_between_checkpoints_recomputes_its_momentum(store
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("archive", ["782301a0", "b5e92e38", "602d6dd7"])
-@pytest.mark.in_ci("602d6dd7")
+@pytest.mark.parametrize("archive", ["782301a0", "b5e92e38", "602d6dd7", "36d6c5d4"])
+@pytest.mark.in_ci("36d6c5d4")
 def test_a_stored_relay_delivers_its_outbox_without_its_workers(stored, archive):
     run = stored(archive, OUTBOX)
     offered = [messages.unpack(file.read_bytes()).contribution for file in offer_files(run)]

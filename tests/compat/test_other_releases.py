@@ -15,7 +15,7 @@ from support.releases import NEWEST, OUTBOX, RELEASED_ISLES, check_out, command_
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-NEWEST_VERSION = "0.14.0"
+NEWEST_VERSION = "0.15.0"
 WORKER = "worker --id=us-0 --region=us --key=keys/us-0.key --checkpoint-dir=workers --task.corpus=../corpus"
 RELAY = "broker --store=relays/relay-us --key=keys/relay-us.key --region=us"
 OPERATOR = "--key=keys/operator.key"

@@ -56,7 +56,7 @@ from support.start_barrier import contributors
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
 SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH = "de1ead89", "77651d4e", "1f5edb56", "407b2f13", "37463dd6"
-TWELFTH, THIRTEENTH, FOURTEENTH = "782301a0", "b5e92e38", "602d6dd7"
+TWELFTH, THIRTEENTH, FOURTEENTH, FIFTEENTH = "782301a0", "b5e92e38", "602d6dd7", "36d6c5d4"
 
 
 def of_releases(*commits):
@@ -259,7 +259,7 @@ def test_a_stored_run_with_whitened_rounds_goes_on_with_a_single_weight_decay(re
 
 
 @pytest.mark.long
-@of_releases(soak(TWELFTH), soak(THIRTEENTH), FOURTEENTH)
+@of_releases(soak(TWELFTH), soak(THIRTEENTH), soak(FOURTEENTH), FIFTEENTH)
 def test_a_stored_run_with_whitened_rounds_and_separate_weight_decay_resumes(release, tmp_path):
     folder = tmp_path / WHITENED
     assert (merge_records(folder)[0][-1].merge_rule, decays(folder)) == ("whitened", [True, True])
@@ -268,7 +268,7 @@ def test_a_stored_run_with_whitened_rounds_and_separate_weight_decay_resumes(rel
     assert "is now applied once" not in (folder / "logs/broker.jsonl").read_text()
 
 
-@of_releases(ELEVENTH, TWELFTH, THIRTEENTH, FOURTEENTH)
+@of_releases(ELEVENTH, TWELFTH, THIRTEENTH, FOURTEENTH, FIFTEENTH)
 def test_a_stored_checkpoint_exports_the_weights_of_its_run_without_the_store(release, tmp_path):
     shutil.copytree(tmp_path / WHITENED / "workers", "saved")
     stopped = (tmp_path / WHITENED).rename("moved")
@@ -356,7 +356,8 @@ def flat_weights(folder):
         soak(ELEVENTH, "lora"),
         soak(TWELFTH, "lora"),
         soak(THIRTEENTH, "lora"),
-        (FOURTEENTH, "lora"),
+        soak(FOURTEENTH, "lora"),
+        (FIFTEENTH, "lora"),
         soak(THIRD, "qlora"),
         soak(EIGHTH, "lora"),
         soak(NINTH, "lora"),

@@ -153,6 +153,10 @@ RUNS = {
         WHITENED: DECAYING,
         "lora": f"{REPEATABLE.replace('chats', 'tasks')} --lora-rank=2 --epochs=1 --learning-rate=0.003",
     },
+    "36d6c5d4": {
+        WHITENED: DECAYING,
+        "lora": f"{REPEATABLE.replace('chats', 'tasks')} --lora-rank=2 --epochs=1 --learning-rate=0.003",
+    },
 }
 """Release -> run folder -> flags of `isles up`."""
 NEWEST = list(RUNS)[-1]
@@ -166,6 +170,7 @@ KILLED_RUNS = {
     "782301a0": KILLED_WITH_OUTBOX,
     "b5e92e38": KILLED_WITH_OUTBOX,
     "602d6dd7": KILLED_WITH_OUTBOX,
+    "36d6c5d4": KILLED_WITH_OUTBOX,
 }
 """Archive -> run folder -> flags of `isles up`. An archive's name begins with its release."""
 SHARED_STORES = {"f0f8e32c"}
