@@ -30,7 +30,9 @@ def find_sources(bytes_max: int) -> list[Path]:
     """List the files of the standard library and then of the installed packages, without copies of a file."""
     found: dict[tuple[str, int], Path] = {}
     total = 0
-    for root in (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib")):
+    # An environment on top of another one, such as an offline kit's, has only a few packages in its own folder.
+    package_folders = [folder for folder in sys.path if any(Path(folder).glob("*.dist-info"))]
+    for root in (sysconfig.get_path("stdlib"), *package_folders):
         for top, folders, names in os.walk(root):
             folders.sort()
             for path in (Path(top, name) for name in sorted(names) if name.endswith(".py")):

@@ -53,3 +53,19 @@ def test_all_that_a_kit_runs_can_be_rewritten(for_python_3_12):
     folders = ("isles", "brokers", "ops", "outer", "proto", "workers", "benchmarks/gpu", "tests/gpu", "tests/support")
     for path in (path for folder in folders for path in (ROOT / folder).rglob("*.py")):
         assert ast.parse(for_python_3_12(path.read_text()), path.name, feature_version=(3, 12)).body
+
+
+def test_the_corpus_of_the_benchmark_has_the_packages_of_the_environment_below_a_kit(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "benchmarks/gpu")
+    from corpus import find_sources
+
+    sources = [tmp_path / name / f"{name}.py" for name in ("library", "kit", "machine", "checkout")]
+    for source in sources:
+        source.parent.mkdir()
+        source.write_text("pass\n" * 1000)
+    for name in ("kit", "machine"):
+        (tmp_path / name / f"{name}-1.0.dist-info").mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr("sysconfig.get_path", {"stdlib": tmp_path / "library", "purelib": tmp_path / "kit"}.get)
+        patch.setattr(sys, "path", [str(source.parent) for source in sources])
+        assert find_sources(1 << 20) == sources[:3]
