@@ -65,6 +65,67 @@ def test_a_child_is_forked_only_if_it_has_the_same_cards(emulator, monkeypatch, 
     assert subprocess.check_output([sys.executable, script], text=True) == f"False 1 {24 << 30} 4.0\n"
 
 
+def _use_stream(device):
+    with torch.cuda.stream(torch.cuda.current_stream(device)):
+        pass
+
+
+CALLS = {
+    "kernel": lambda device: torch.ones(1, device=device),
+    "synchronize": torch.cuda.synchronize,
+    "accelerator.synchronize": torch.accelerator.synchronize,
+    "Stream": torch.cuda.Stream,
+    "Stream.synchronize": lambda device: torch.cuda.current_stream(device).synchronize(),
+    "record_event": lambda device: torch.cuda.current_stream(device).record_event(),
+    "wait_event": lambda device: torch.cuda.current_stream(device).wait_event(torch.cuda.Event()),
+    "mem_get_info": torch.cuda.mem_get_info,
+    "memory_reserved": torch.cuda.memory_reserved,
+    "get_device_name": torch.cuda.get_device_name,
+    "get_rng_state": torch.cuda.get_rng_state,
+}
+CALLS_WITHOUT_DEVICE = {
+    "empty_cache": torch.cuda.empty_cache,
+    "Event.record": lambda: torch.cuda.Event().record(),
+    "Event.wait": lambda: torch.cuda.Event().wait(),
+    "pin_memory": lambda: torch.ones(1).pin_memory(),
+    "is_bf16_supported": torch.cuda.is_bf16_supported,
+    "initial_seed": torch.cuda.initial_seed,
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_a_call_touches_the_gpu_that_it_names_and_else_the_current_one(emulator, call):
+    for device, index in (("cuda:1", 1), ("cuda", 0)):
+        with torch.cuda.device(0), emulator.touching() as touched:
+            CALLS[call](torch.device(device))
+        assert touched.keys() == {index}
+
+
+@pytest.mark.parametrize("call", CALLS_WITHOUT_DEVICE)
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_call_that_takes_no_device_touches_the_current_gpu(emulator, call, index):
+    with torch.cuda.device(index), emulator.touching() as touched:
+        CALLS_WITHOUT_DEVICE[call]()
+    assert touched.keys() == {index}
+
+
+def test_leaving_a_stream_touches_the_former_gpu_but_leaving_a_device_does_not(emulator):
+    with torch.cuda.device(0):
+        with emulator.touching() as touched:
+            _use_stream(1)
+        assert touched.keys() == {0, 1}
+        with emulator.touching() as touched, torch.cuda.device(1):
+            _use_stream(1)
+        assert (touched.keys(), torch.cuda.current_device()) == ({1}, 0)
+
+
+def test_pinning_takes_the_context_of_any_gpu(emulator):
+    with torch.cuda.device(0), emulator.touching() as touched:
+        torch.ones(1, device="cuda:1")
+        torch.ones(1).pin_memory()
+    assert touched.keys() == {1}
+
+
 def test_transfers_and_waits_are_counted(emulator):
     causes = []
     emulator.on_sync(causes.append)

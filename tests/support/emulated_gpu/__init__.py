@@ -15,7 +15,7 @@ Tensors are plain tensors whose device type is `cuda`, so all `device.type == "c
 These are torch's own: CUDA's autocast rules, GradScaler, the backward thread of each device, DDP and FSDP2. Mixing the
 host with a GPU, or two GPUs, is an error, as are `.numpy()` and unequal strides in a fused optimizer. New memory holds
 NaN, and exceeding the size raises torch.OutOfMemoryError. Each thread has its own current device.
-CUDA_VISIBLE_DEVICES is honoured.
+CUDA_VISIBLE_DEVICES is honoured. `touching` tells which GPUs a block has addressed.
 
 Limits: values and type checks are those of CPU kernels. Streams and events do nothing, except within
 `races.finding_races`. There is no caching allocator, so no fragmentation, and each process has the whole GPU.
@@ -33,7 +33,7 @@ from pathlib import Path
 from support.emulated_gpu import card, imports, library
 from support.emulated_gpu.card import cudnn_plans
 
-__all__ = ["configure", "counting", "cudnn_plans", "on_sync", "start"]
+__all__ = ["configure", "counting", "cudnn_plans", "on_sync", "start", "touching"]
 
 STARTUP = Path(__file__).with_name("startup")
 
@@ -73,6 +73,22 @@ def counting():
     yield counts
     counts.update(Counter(library.load().counts()) - before)
     counts["sync"] = sum(number for name, number in counts.items() if name.startswith("sync "))
+
+
+@contextmanager
+def touching():
+    """Yield a dict that holds, after the block, each GPU that this process addressed in it, with the kinds of calls.
+
+    Kernels, allocations, streams, events, waits, `empty_cache`, `mem_get_info` and the selection of a GPU count, since
+    each can create a context there. So do questions about a GPU's properties, memory or generator, whose answer
+    would be that of the wrong card. A call that names no GPU addresses the current one of its thread.
+
+    The block begins as if no GPU had a context, so pinning memory before any other call addresses the current GPU.
+    Blocks cannot be nested.
+    """
+    library.load().take_touches()
+    yield (touched := {})
+    touched.update(library.load().take_touches())
 
 
 def on_sync(function):
