@@ -8,6 +8,7 @@ from typing import Final
 import torch
 
 from isles.proto.runtime.resources import free_memory
+from isles.workers.learner.devices.room import gpu_memory
 from isles.workers.learner.devices.selection import admits_one_process
 from isles.workers.learner.settings import (
     EVALUATOR_DEVICE_VARIABLE,
@@ -72,13 +73,10 @@ def measure_device(device: torch.device, environment: Mapping[str, str] = os.env
     num_listed, has_evaluator = neighbours(device, environment)
     num_workers = max(1, num_listed)
     if device.type == "cuda":
-        free, total = torch.cuda.mem_get_info(device)
+        free, total = gpu_memory(device)
         idle_bytes = 3 * CONTEXT_BYTES  # what this process and a desktop take
         if is_integrated := bool(torch.cuda.get_device_properties(device).is_integrated):
-            # CUDA counts the page cache as used, whereas HIP can report more than the host has left.
-            free = (min if torch.version.hip else max)(free, min(total, free_memory().available))
             idle_bytes = total // 2  # all of the host's programs count as well
-        free += torch.cuda.memory_reserved(device)
         is_busy = num_listed > 0 or total - free > idle_bytes
         is_spare = not is_busy and bool(device.index or environment.get(WORKER_DEVICES_VARIABLE))
         has_evaluator = has_evaluator and not admits_one_process(device)
@@ -117,11 +115,3 @@ def enforce_limit(device: torch.device, limit: int) -> None:
     if device.type == "cuda" and limit:
         total = torch.cuda.get_device_properties(device).total_memory
         torch.cuda.set_per_process_memory_fraction(min(1.0, limit / total), device)
-
-
-def release_cache(device: torch.device) -> None:
-    """Return the memory that torch has cached to the device."""
-    if device.type == "cuda":
-        torch.cuda.empty_cache()
-    elif device.type == "mps":
-        torch.mps.empty_cache()

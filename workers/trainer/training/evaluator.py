@@ -54,6 +54,7 @@ from isles.workers.learner.comm.global_parameters import (
 )
 from isles.workers.learner.comm.run_record import connect, say_hello
 from isles.workers.learner.devices.memory import explain_out_of_memory, is_out_of_memory
+from isles.workers.learner.devices.room import release_cache
 from isles.workers.learner.devices.selection import find_device, log_device
 from isles.workers.learner.settings import EvaluatorSettings
 from isles.workers.learner.tensors.inspection import check_frozen
@@ -61,7 +62,6 @@ from isles.workers.trainer.tasks.adapter import as_task
 from isles.workers.trainer.tasks.base import Task
 from isles.workers.trainer.tasks.discovery import import_libraries
 from isles.workers.trainer.training.best_at_sites import SiteJury
-from isles.workers.trainer.training.device_memory import release_cache
 from isles.workers.trainer.training.evaluator_model import (
     RETRY_SECONDS,
     choose_evaluator_device,

@@ -12,11 +12,12 @@ from torch import nn
 from isles.proto.errors import OutOfMemoryError
 from isles.proto.observability.logs import Logger
 from isles.workers.learner.devices.memory import is_out_of_memory
+from isles.workers.learner.devices.room import release_cache
 from isles.workers.learner.devices.selection import BUSY_MARKER, admits_one_process, choose_device, find_device
 from isles.workers.learner.settings import WORKER_DEVICES_VARIABLE, EvaluatorSettings
 from isles.workers.trainer.models.blocks import offload_blocks
 from isles.workers.trainer.tasks.base import BaseTask
-from isles.workers.trainer.training.device_memory import measure_device, neighbours, release_cache
+from isles.workers.trainer.training.device_memory import measure_device, neighbours
 from isles.workers.trainer.training.memory_estimate import StepShape
 from isles.workers.trainer.training.memory_plan import MemoryPlanner
 from isles.workers.trainer.training.precision import choose_precision

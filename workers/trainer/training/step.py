@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
 from isles.workers.learner.devices.memory import is_out_of_memory
+from isles.workers.learner.devices.room import release_cache
 from isles.workers.learner.devices.uploads import upload
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.stream import DataStream, as_stream
@@ -23,7 +24,6 @@ from isles.workers.trainer.tasks.adapter import as_task
 from isles.workers.trainer.tasks.base import Batches, Task
 from isles.workers.trainer.tasks.micro_batches import WeightedBatch
 from isles.workers.trainer.training.compilation import check_compiler, compile_blocks, explain_compile_errors
-from isles.workers.trainer.training.device_memory import release_cache
 from isles.workers.trainer.training.memory_plan import MemoryPlan, initial_plan
 from isles.workers.trainer.training.parallel.model import LocalModel, read_together
 from isles.workers.trainer.training.precision import (

@@ -28,6 +28,7 @@ from isles.workers.learner.comm.learner_id import acquire_identity
 from isles.workers.learner.comm.next_run import NextRun
 from isles.workers.learner.comm.run_record import read_run_record, read_status
 from isles.workers.learner.devices.memory import explain_out_of_memory
+from isles.workers.learner.devices.room import release_cache
 from isles.workers.learner.devices.selection import choose_device, choose_rank_device, log_device
 from isles.workers.learner.identity import IdentityLock, learner_seed
 from isles.workers.learner.learner import Learner
@@ -42,7 +43,6 @@ from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import SOURCES, SPLIT_SKETCH, older_data_rules
 from isles.workers.trainer.training.await_run import read_or_await
 from isles.workers.trainer.training.batch_advice import BatchShape, batch_size_advice
-from isles.workers.trainer.training.device_memory import release_cache
 from isles.workers.trainer.training.memory_fit import MemoryFit
 from isles.workers.trainer.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.trainer.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks

@@ -15,6 +15,7 @@ from isles.ops.cli.main import run
 from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
 from isles.proto.observability.logs import make_logger
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
+from isles.workers.learner.devices import room
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training import device_memory, evaluator_model, memory_plan
@@ -155,7 +156,7 @@ def test_an_integrated_amd_gpu_has_no_more_free_memory_than_its_host(monkeypatch
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: Mock(is_integrated=1))
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (hip_free * GIB, 120 * GIB))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 0)
-    monkeypatch.setattr(device_memory, "free_memory", lambda: Mock(available=82 * GIB))
+    monkeypatch.setattr(room, "free_memory", lambda: Mock(available=82 * GIB))
     assert device_memory.measure_device(torch.device("cuda"), {}).free == free * GIB
 
 
@@ -164,7 +165,7 @@ def test_the_page_cache_counts_as_free_only_on_an_integrated_gpu(monkeypatch, is
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: Mock(is_integrated=is_integrated))
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (GIB, 120 * GIB))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 0)
-    monkeypatch.setattr(device_memory, "free_memory", lambda: Mock(available=100 * GIB))
+    monkeypatch.setattr(room, "free_memory", lambda: Mock(available=100 * GIB))
     memory = device_memory.measure_device(torch.device("cuda", 1), {})
     assert (memory.free, memory.is_busy, memory.is_integrated) == (free, is_busy, is_integrated)
 
