@@ -10,6 +10,7 @@ import torch
 
 from isles.ops.doctor.findings import Finding
 from isles.ops.doctor.runs import REPORT, check_forked_loader, check_ranks, check_restart
+from isles.workers.learner.devices.selection import has_native_bf16
 from isles.workers.learner.settings import Precision
 from isles.workers.trainer.training.compilation import compiler_fault
 lazy from isles.ops.doctor.steps import check_steps
@@ -37,7 +38,7 @@ def _checks(folder: Path, device: torch.device) -> Iterator[tuple[str, Callable[
         yield "fine-tuning", partial(_missing, "fine-tuning", "hf")
         return
     settings = write_tiny_run(folder)
-    has_bf16 = device.type != "cuda" or torch.cuda.is_bf16_supported(including_emulation=False)
+    has_bf16 = device.type != "cuda" or has_native_bf16(device)
     precisions: list[Precision] = ["bf16", "fp16", "fp32"] if has_bf16 else ["fp16", "fp32"]
     for precision in precisions:
         name = precision if precision == "fp32" else f"{precision} autocast"

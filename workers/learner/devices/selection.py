@@ -82,6 +82,14 @@ def find_device(name: str) -> torch.device:
     return torch.device(kind, index)
 
 
+def has_native_bf16(device: torch.device) -> bool:
+    """Return whether the device is a GPU with bf16 arithmetic."""
+    if device.type != "cuda":
+        return False
+    with torch.cuda.device(device):  # torch answers for the current GPU
+        return bool(torch.cuda.is_bf16_supported(including_emulation=False))
+
+
 def admits_one_process(device: torch.device) -> bool:
     """Ask nvidia-smi whether a GPU is in the compute mode EXCLUSIVE_PROCESS. This creates no CUDA context."""
     return device.type == "cuda" and _query_gpu(device, "compute_mode") == "Exclusive_Process"

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
 from isles.proto.errors import ConfigError
+from isles.workers.learner.devices.selection import has_native_bf16
 from isles.workers.learner.tensors.dtensors import box_of, cut, is_dtensor, local
 
 Rule = Literal["matrix", "stack", "adamw"]
@@ -162,7 +163,7 @@ def orthogonalise(matrices: Tensor) -> Tensor:
     x.div_(torch.linalg.vector_norm(x, dim=(1, 2), keepdim=True).clamp_min_(NORM_MIN))
     if x.is_cpu:
         torch.hardshrink(x, VALUE_MIN, out=x)
-    if x.is_cuda and torch.cuda.is_bf16_supported(including_emulation=False):
+    if has_native_bf16(x.device):
         x = x.bfloat16()
     short, long = sorted(x.shape[1:])
     is_tall = x.shape[1] > short

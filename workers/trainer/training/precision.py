@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import torch
 
+from isles.workers.learner.devices.selection import has_native_bf16
 from isles.workers.learner.settings import Precision
 from isles.workers.trainer.tasks.base import BaseTask
 
@@ -19,7 +20,7 @@ def choose_precision(precision: Precision, device: torch.device, task: BaseTask)
         return precision
     if device.type != "cuda" or not task.supports_autocast:
         return "fp32"
-    return "bf16" if torch.cuda.is_bf16_supported(including_emulation=False) else "fp16"
+    return "bf16" if has_native_bf16(device) else "fp16"
 
 
 def autocast(precision: Precision, device: torch.device) -> AbstractContextManager[Any]:
@@ -39,11 +40,17 @@ def has_tf32(device: torch.device) -> bool:
 @contextmanager
 def tf32_products() -> Iterator[None]:
     """Allow TensorFloat-32 in the block. The checks of a model stay outside, since they expect fp32's rounding."""
-    was_allowed, torch.backends.cuda.matmul.allow_tf32 = torch.backends.cuda.matmul.allow_tf32, True
+    matmul = torch.backends.cuda.matmul
+    if (before := matmul.fp32_precision) == "tf32":
+        yield
+        return
+    # A read of `allow_tf32` raises if it contradicts `fp32_precision`. A write sets both, for libraries that read it.
+    matmul.allow_tf32 = True
     try:
         yield
     finally:
-        torch.backends.cuda.matmul.allow_tf32 = was_allowed
+        matmul.allow_tf32 = False
+        matmul.fp32_precision = before
 
 
 @contextmanager
