@@ -24,7 +24,10 @@ def device_generator(model: nn.Module) -> tuple[torch.Tensor, int] | None:
     device = next((parameter.device for parameter in model.parameters() if not parameter.is_cpu), None)
     if device is None or not hasattr(backend := torch.get_device_module(device), "get_rng_state"):
         return None
-    return backend.get_rng_state(device), backend.initial_seed() if hasattr(backend, "initial_seed") else 0
+    if not hasattr(backend, "initial_seed"):
+        return backend.get_rng_state(device), 0
+    with torch.accelerator.device_index(device.index):  # the seed is that of the current device
+        return backend.get_rng_state(device), backend.initial_seed()
 
 
 def generator_digest(model: nn.Module) -> str:
