@@ -274,7 +274,7 @@ class PartDeltas:
         self._join()
         self.is_on_device, self._side = is_on_device, None
         self._pinned = None if is_on_device else self._slabs
-        torch.cuda.empty_cache()  # a vector within a cached block would keep the next step from using that whole
+        room.release_cache(self.device)  # a vector in a cached block would keep the next step from using that whole
         for state in states:
             state.anchor, state.residual_memory = None if state.anchor is None else self._keep(state.anchor), None
             self._keep_residual(state, state.residual)
@@ -283,7 +283,7 @@ class PartDeltas:
         if is_on_device:
             self._slabs.rewind()
         else:
-            torch.cuda.empty_cache()
+            room.release_cache(self.device)
             self._side = self._make_side_stream()
 
     def close(self) -> None:
