@@ -33,7 +33,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import Ratio, speed_ratio
 from isles.proto.codec import BLOCK_VALUES, CODEC_NAMES, add_decoded, decode, encode
-from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.frame import unpack
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, BlockCodec, StepCodec, codec_named
 from isles.proto.codec.scales import read_step_scales
@@ -100,7 +99,7 @@ class Fragment:
 
     def encode(self, name: str) -> bytes:
         """Encode the delta as a learner does. Call `take_snapshot` first."""
-        return encode_contribution(name, self.buffer, self.anchor).payload
+        return encode(name, np.subtract(self.anchor, self.buffer, out=self.buffer))
 
     def take_snapshot(self) -> None:
         np.copyto(self.buffer, self.theta)

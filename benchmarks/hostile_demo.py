@@ -13,7 +13,7 @@ submits:
     not finite     NaN
     random         noise with the same norm
 
-The delta is replaced before encoding, and the attacker's local state stays honest. If it exits or is quarantined, it
+The payload is replaced, and the attacker's local state stays honest. If it exits or is quarantined, it
 restarts after half a minute.
 
 All runs start from the same parameters and end after equal honest work, in the round that reaches the budget of merged
@@ -33,9 +33,9 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     import torch
 
     from isles.workers.learner.comm.delta_encoding import Encoded
-    from isles.workers.learner.sync.delta_buffers import Taken
+    from isles.workers.learner.sync.deltas import Taken
     from isles.workers.learner.tensors.flat import FlatModel
 
 HONEST: Final = "none"
@@ -106,47 +106,41 @@ class Attacker:
 
         self._attack = attack
         self._noise = torch.Generator().manual_seed(seed)
-        self._honest: dict[str, bytes] = {}
-        """Digest of a payload that was sent -> the honest one."""
+        self._honest: dict[bytes, bytes] = {}
+        """A payload that was sent -> the honest one."""
 
     def encode_delta(self, command: Taken, flat: FlatModel) -> Encoded | None:
         """Encode a forged delta. Has the signature of the encoder in `isles.workers.learner.comm.delta_encoding`."""
-        import torch
-
+        from benchmarks.hostile import not_finite
+        from isles.proto.codec.torch_codec import decode, encode
+        from isles.proto.messages import BlobRef
         from isles.workers.learner.comm.delta_encoding import Encoded, encode_delta
-        from isles.workers.learner.sync.delta import PendingDelta
 
-        unmerged = command.delta.contribution(command.theta)  # before `command.theta` is overwritten with it
         honest = encode_delta(command, flat)
         if honest is None or self._attack == HONEST:
             return honest
-        sent: Encoded | None
+        codec, num_values = command.codec, flat.num_values[command.take.fragment]
         if self._attack == "not finite":
-            from benchmarks.hostile import not_finite
-            from isles.proto.messages import BlobRef
-
-            payload = not_finite(honest.contribution.codec, unmerged.numel())
-            blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
-            sent = Encoded(honest.contribution.model_copy(update={"blob": blob}), payload)
+            payload = not_finite(codec, num_values)
         else:
-            forged = self._forge(unmerged)
-            sent = encode_delta(replace(command, delta=PendingDelta(forged), theta=torch.zeros_like(forged)), flat)
-        assert sent is not None, "no attack turns a non-zero delta into zero"
-        self._honest[digest_of(sent.payload)] = honest.payload
-        return sent
-
-    def add_decoded(self, payload: bytes, out: torch.Tensor, *, sign: Literal[1, -1]) -> None:
-        """Decode the honest payload in place of a forged one that was merged."""
-        from isles.proto.codec.torch_codec import add_decoded
-
-        add_decoded(self._honest.get(digest_of(payload), payload), out, sign=sign)
+            payload = encode(codec, self._forge(decode(honest.payload, num_values=num_values)))
+        blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
+        self._honest[payload] = honest.payload
+        return Encoded(honest.contribution.changed(blob=blob), payload)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Patch the learners of this process."""
+        from isles.workers.learner.sync.deltas import Deltas
+
+        real_advance = Deltas.advance
+
+        def advance(deltas: Deltas, fragment: int, version: int, values: Any, own: Any, sent: Any, *rest: Any) -> None:
+            real_advance(deltas, fragment, version, values, own, self._honest.get(sent, sent), *rest)
+
         with (
             patch("isles.workers.learner.comm.thread.encode_delta", self.encode_delta),
-            patch("isles.workers.learner.sync.delta_buffers.add_decoded", self.add_decoded),
+            patch.object(Deltas, "advance", advance),
         ):
             yield
 

@@ -7,8 +7,8 @@ process, alongside a broker and an outer, and lasts until every fragment has sev
 The metric is the difference in peak resident memory (VmHWM), which covers joining, contributing and applying. It is
 given in float32 copies of the model. The limit is two fragments plus:
 
-    rebase                     one copy: the anchors
-    overwrite, blend, hybrid   two copies: the anchors and the residuals
+    rebase                     two copies: the versions and the anchors
+    overwrite, blend, hybrid   three copies: also the residuals
 
 Exits with 0 if every rule stays within its limit, otherwise 1. --short is a smoke test.
 """
@@ -28,7 +28,7 @@ from benchmarks.measure.host import announce
 from benchmarks.scale.processes import Watch, broker_and_outer, read_cost
 from isles.ops.processes.child_process import child_environment
 
-COPIES: Final = {"rebase": 1, "overwrite": 2, "blend": 2, "hybrid": 2}
+COPIES: Final = {"rebase": 2, "overwrite": 3, "blend": 3, "hybrid": 3}
 """Apply rule -> model copies that it may use, in addition to NUM_FRAGMENTS_MORE fragments."""
 NUM_FRAGMENTS_MORE: Final = 2
 NUM_FRAGMENTS: Final = 4

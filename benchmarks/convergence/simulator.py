@@ -1,8 +1,8 @@
 """Simulate learners and an outer in one process, on a virtual clock that counts inner steps.
 
-Step times vary between learners and between steps. A round takes one step, unless `RoundTime` says otherwise. Pending
-deltas, codecs, merge records, merges, outer steps, quorum, grace windows, screening and the plan of the rounds use
-production code. Transport and storage are omitted.
+Step times vary between learners and between steps. A round takes one step, unless `RoundTime` says otherwise. A
+learner's rounds, the codecs, merge records, merges, outer steps, quorum, grace windows, screening and the plan of the
+rounds use production code. Transport and storage are omitted.
 
 A run ends after a fixed total of inner steps, so runs of one size train on equal tokens regardless of speed. Learning
 rates follow the completed fraction of that total.
@@ -35,9 +35,9 @@ from isles.outer.rounds.step_scales import StepScales
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import token_weight
 from isles.proto.codec import decode
+from isles.proto.codec.torch_codec import HOST
 from isles.proto.messages import (
     Averages,
-    BlobRef,
     Contribution,
     LearnerInfo,
     MergeRecord,
@@ -63,19 +63,20 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import TensorSpec
 from isles.proto.run.record import Budget, Features, SyncSettings
 from isles.workers.learner.checks.batch_watch import BatchWatch
+from isles.workers.learner.comm.delta_encoding import encode_delta
 from isles.workers.learner.optimizers.decay_watch import DecayWatch
 from isles.workers.learner.optimizers.step_scaling import StepScaler, rate_limit
-from isles.workers.learner.sync.decay import Decay, add_steps, report_of, shares_of, subtract
-from isles.workers.learner.sync.delta import PendingDelta
-from isles.workers.learner.sync.directions import Directions
+from isles.workers.learner.sync.decay import Decay, add_steps, subtract
+from isles.workers.learner.sync.deltas import Deltas
 from isles.workers.learner.sync.due import due_fragments, room_for_rounds
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
+from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.sync.fragment_state import first_clock
 from isles.workers.learner.sync.joint_submission import JointSubmission
+from isles.workers.learner.sync.parts import Parts
 from isles.workers.learner.sync.round_wait import RoundWait
-from isles.workers.learner.sync.still_rows import confirm_decay
-from isles.workers.learner.tensors.slots import rows_of
-from isles.workers.learner.tensors.windows import whole_window
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.trainer.tasks.base import Task
 
 Vector = npt.NDArray[np.float32]
@@ -151,6 +152,7 @@ class Open:
     contribution: Contribution
     decoded: Vector
     decay: Decay = ()
+    payload: bytes | None = None
 
 
 @dataclass
@@ -159,8 +161,6 @@ class Learner:
 
     member: int
     """Its row of the fleet."""
-    theta: list[Vector]
-    """Writable views of its model's parameters, one per fragment."""
     optimizer: torch.optim.Optimizer
     scaler: StepScaler
     decay_watch: DecayWatch
@@ -170,8 +170,8 @@ class Learner:
     latency: float
     costs: SyncCosts
     interval_steps: int
-    deltas: list[PendingDelta[Vector]]
-    directions: list[Directions]
+    flat: FlatModel
+    deltas: Deltas
     clocks: list[int]
     bases: list[int]
     steps: list[int]
@@ -183,8 +183,8 @@ class Learner:
     overhead: float = 0.0
     """Time of synchronising that its next step has to pay."""
     opened: dict[int, Open] = field(default_factory=dict)
-    arrived: dict[int, tuple[int, Vector, bool]] = field(default_factory=dict)
-    """Fragment -> newest version, its values, whether the open contribution is in it."""
+    arrived: dict[int, tuple[int, bool]] = field(default_factory=dict)
+    """Fragment -> newest version, and whether the open contribution is in it."""
     codecs: dict[int, str] = field(default_factory=dict)
     """Fragment -> the codec that its newest version announced."""
     since: dict[int, int] = field(default_factory=dict)
@@ -294,9 +294,9 @@ class Simulator:
         self.manifest = split_model(specs, {}, sync)
         self.sync = sync = sync.model_copy(update={"num_fragments": self.manifest.num_parameter_fragments})
         self.fragments = range(sync.num_fragments)
-        self.fleet = (fleet_class or Fleet)(task, self.manifest, seed=seed, num_members=num_learners)
+        self.fleet = (fleet_class or Fleet)(task, seed=seed, num_members=num_learners)
         self.batch_watches = [BatchWatch(member) for member in self.fleet.models]
-        self.states = [FragmentState(values.copy()) for values in self.fleet.fragments_of(0)]
+        self.states = [FragmentState(values.numpy()) for values in map(self.flatten(0).gather, self.fragments)]
         self.rounds = [Round() for _ in self.fragments]
         self.last_record: MergeRecord | None = None
         self.participants: list[int] = []
@@ -344,11 +344,15 @@ class Simulator:
         link, unit = None, self.round_time.step_seconds
         if model_steps := self.round_time.model_steps:
             link = Link(self.load.merges.sizes, latency=latency, model_steps=model_steps, step_seconds=unit)
+        flat = self.flatten(number)
+        deltas = Deltas(flat, self.sync, Parts.alone(flat, self.sync, HOST))
+        for fragment, (state, head) in enumerate(zip(self.states, self.rounds, strict=True)):
+            deltas.advance(fragment, head.version, torch.from_numpy(state.parameters), None, None)
+            deltas.reset(fragment)
         return Learner(
             link=link,
             num_batches=self.machines[number].num_batches if self.machines else 1,
             member=number,
-            theta=self.fleet.fragments_of(number),
             optimizer=optimizer,
             scaler=scaler,
             decay_watch=decay_watch,
@@ -360,8 +364,8 @@ class Simulator:
                 cycle_bytes=self.manifest.num_values // 4, cycle_seconds=self.round_time.overhead_steps * unit
             ),
             interval_steps=interval,
-            deltas=[PendingDelta.under(self.sync, state.parameters) for state in self.states],
-            directions=list(map(self.make_directions, self.fragments, self.fleet.fragments_of(number), strict=True)),
+            flat=flat,
+            deltas=deltas,
             clocks=[first_clock(one, self.sync.num_fragments, interval) for one in self.fragments],
             bases=[0 for _ in self.fragments],
             steps=[0 for _ in self.fragments],
@@ -370,9 +374,11 @@ class Simulator:
             joint=JointSubmission(self.sync.num_fragments),
         )
 
-    def make_directions(self, fragment: int, theta: Vector) -> Directions:
-        window, values = whole_window(self.manifest.slices(fragment)), torch.from_numpy(theta)
-        return Directions(window, lambda piece: piece.in_fragment(values), values.device)
+    def flatten(self, member: int) -> FlatModel:
+        model = self.fleet.models[member]
+        parameters = dict(model.named_parameters())
+        tensors = ModelTensors(self.manifest.tensors, {}, parameters, {}, model, parameters.__getitem__)
+        return FlatModel(tensors, self.manifest)
 
     # ------------------------------------------------------------------------------------------------------- the clock
 
@@ -453,13 +459,10 @@ class Simulator:
         for learner in self.learners:  # their hooks would keep the optimizers and the models alive
             learner.decay_watch.close()
             learner.scaler.close()
-        model = self.fleet.models[0]
-        parameters = dict(model.named_parameters())
+        flat = self.flatten(0)
         for fragment, state in enumerate(self.states):
-            for one in self.manifest.slices(fragment):
-                values = torch.from_numpy(state.parameters[one.start : one.stop])
-                rows_of(one, parameters[one.tensor_name]).detach().copy_(values.view(one.shape))
-        return self.task.validation_loss(model)
+            flat.scatter(fragment, torch.from_numpy(state.parameters))
+        return self.task.validation_loss(self.fleet.models[0])
 
     # ------------------------------------------------------------------------------------------------------- a learner
 
@@ -481,7 +484,7 @@ class Simulator:
         members = [peer for peer in self.learners if peer.is_live and self.plan.awaits(peer.name)]
         throughputs = [peer.num_batches / peer.step_time for peer in members]
         learner.scaler.follow(effective_learners(throughputs), self.task.schedule.peak)
-        self.fleet.step(learner.member, learner.optimizer)
+        learner.optimizer.step()
         learner.decays = add_steps(learner.decays, learner.decay_watch.take())
         learner.decay_watch.follow(learner.decay_lengthening, lambda: self.progress, has_copies=self.has_copies)
         self.batch_watches[learner.member].end_step()
@@ -544,13 +547,9 @@ class Simulator:
                 self.between_steps(now, learner)
 
     def apply(self, learner: Learner, fragment: int) -> None:
-        version, values, is_in = learner.arrived.pop(fragment)
+        version, is_in = learner.arrived.pop(fragment)
         opened = learner.opened.pop(fragment) if is_in else None
-        decoded = opened.decoded if opened is not None else None
-        delta, theta = learner.deltas[fragment], learner.theta[fragment]
-        delta.advance(version, values, decoded)
-        with learner.directions[fragment].following():
-            theta[:] = delta.follow(theta, is_own=decoded is not None)
+        learner.deltas.follow(fragment, is_own=is_in)
         since = opened.contribution.base_version if opened else learner.since.get(fragment, learner.bases[fragment])
         learner.bases[fragment] = version
         if opened is not None:
@@ -561,29 +560,26 @@ class Simulator:
         learner.since[fragment] = since if learner.steps[fragment] else version
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
-        pending, theta = learner.deltas[fragment], learner.theta[fragment]
-        decay = confirm_decay(
-            learner.decays[fragment], self.manifest, fragment, theta, pending.anchor, pending.residual
-        )
-        codec = learner.codecs.get(fragment) or self.sync.codec_up
-        directions = learner.directions[fragment]
-        directions.observe(codec, shares_of(learner.decays[fragment], len(self.manifest.slices(fragment))))
-        payload = directions.encode(codec, theta.copy(), pending.anchor, pending.residual).payload
-        self.up.add(len(payload), theta.size)
         learner.num_drawn += 1
-        contribution = Contribution(
+        steps = learner.steps[fragment]
+        instruction = SubmitDelta(
+            fragment=fragment,
             id=ContributionId(learner.name, fragment, "ab" * 8, learner.num_drawn),
             base_version=learner.bases[fragment],
-            blob=BlobRef(digest="0" * 64, size_bytes=len(payload)),
-            codec=codec,
+            tokens=steps * learner.num_batches * self.task.tokens_per_batch,
+            steps=steps,
+            seconds=steps * learner.step_time * self.round_time.step_seconds,
+            cursor={},
             since_version=learner.since.get(fragment),
-            tokens=learner.steps[fragment] * learner.num_batches * self.task.tokens_per_batch,
-            steps=learner.steps[fragment],
-            seconds=learner.steps[fragment] * learner.step_time * self.round_time.step_seconds,
-            decay=report_of(decay) if self.separates_decay else "",
+            decay=learner.decays[fragment],
         )
-        decoded = decode(payload, num_values=theta.size)
-        learner.opened[fragment] = Open(contribution, decoded, learner.decays[fragment])
+        taken = learner.deltas.take(instruction, learner.codecs.get(fragment) or self.sync.codec_up)
+        sent = encode_delta(taken, learner.flat)
+        assert sent is not None
+        contribution = sent.contribution if self.separates_decay else sent.contribution.changed(decay="")
+        decoded = decode(sent.payload, num_values=learner.flat.num_values[fragment])
+        self.up.add(len(sent.payload), decoded.size)
+        learner.opened[fragment] = Open(contribution, decoded, learner.decays[fragment], sent.payload)
         learner.wait.begin_round(fragment, self.now * self.round_time.step_seconds)
         learner.clocks[fragment] = 0
         learner.requested.discard(fragment)
@@ -592,12 +588,8 @@ class Simulator:
     def discard(self, learner: Learner, fragment: int) -> None:
         """Reset a learner to the latest version after a rejection, as the protocol requires."""
         learner.opened.pop(fragment, None)
-        version, values, _ = learner.arrived.pop(fragment, (learner.bases[fragment], None, False))
-        pending = learner.deltas[fragment]
-        if values is not None:
-            pending.advance(version, values)
-        learner.theta[fragment][:] = pending.reset()
-        learner.directions[fragment].forget()
+        version, _ = learner.arrived.pop(fragment, (learner.bases[fragment], False))
+        learner.deltas.reset(fragment)
         self.fleet.begin_again(learner.member)
         learner.bases[fragment], learner.steps[fragment], learner.decays[fragment] = version, 0, ()
         learner.since.pop(fragment, None)
@@ -615,15 +607,18 @@ class Simulator:
         fragment: int,
         version: int,
         values: Vector,
+        update: bytes,
         ids: frozenset[ContributionId],
     ) -> None:
         for learner in learners:
             if not learner.is_up or version <= learner.bases[fragment]:
                 continue
             opened = learner.opened.get(fragment)
-            was_in = fragment in learner.arrived and learner.arrived[fragment][2]
-            is_in = was_in or (opened is not None and opened.contribution.id in ids)
-            learner.arrived[fragment] = (version, values, is_in)
+            was_in = fragment in learner.arrived and learner.arrived[fragment][1]
+            own = opened if opened is not None and opened.contribution.id in ids else None
+            merged, payload = (None, None) if own is None else (own.contribution.id, own.payload)
+            learner.deltas.advance(fragment, version, torch.from_numpy(values), merged, payload, [update])
+            learner.arrived[fragment] = (version, was_in or own is not None)
             learner.requested.discard(fragment)
             learner.codecs[fragment] = record.codec if (record := self.rounds[fragment].recipe) else ""
             if record is not None and AUTO_OUTER_STEP in self.features:
@@ -663,11 +658,9 @@ class Simulator:
         fresh = self.make_learner(learner.member, learner.step_time)
         learner.optimizer, learner.scaler = fresh.optimizer, fresh.scaler
         learner.decay_watch, learner.decays = fresh.decay_watch, fresh.decays
-        learner.deltas, learner.directions, learner.clocks = fresh.deltas, fresh.directions, fresh.clocks
+        learner.flat, learner.deltas, learner.clocks = fresh.flat, fresh.deltas, fresh.clocks
         learner.bases, learner.steps = [one.version for one in self.rounds], fresh.steps
         learner.opened, learner.arrived, learner.since, learner.requested = {}, {}, {}, set()
-        for theta, state in zip(learner.theta, self.states, strict=True):
-            theta[:] = state.parameters
         learner.incarnation += 1
         learner.is_up = learner.is_live = True
         self.review_rounds()
@@ -776,7 +769,8 @@ class Simulator:
         self.waits.append(now - one.opened_at)
         ids = frozenset(opened.contribution.id for opened in merged)
         self.occupy_outer(now, fragment, record)
-        self.download(record.codec or self.sync.codec_down, fragment, one.version, made.state.parameters, ids)
+        codec = record.codec or self.sync.codec_down
+        self.download(codec, fragment, one.version, made.state.parameters, made.update, ids)
 
     def download(self, codec: str, fragment: int, *details: Any) -> None:
         if not self.round_time.model_steps:

@@ -9,16 +9,14 @@ from typing import Final
 import torch
 
 from isles.ops.doctor.findings import Finding
-from isles.ops.doctor.round_trial import Mode, RoundTrial
 from isles.ops.format import bytes_text
-from isles.proto.codec import inspect
-from isles.proto.codec.torch_codec import HOST, decode
+from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import IslesError
 from isles.workers.learner.devices.memory import is_out_of_memory
 from isles.workers.learner.devices.pinned import has_streams
+from isles.workers.learner.session.round_check import Mode, RoundCheck, Workload
 
-OTHER_SCALES_MAX: Final = 0.01
-"""Share of a payload's values that may differ from the CPU's. A GPU sums in another order, which can change a scale."""
+WORKLOAD: Final = Workload(2048, ((0,), (1,), (1,), (0, 1, 2), (2,)), busy_kernels=400)
 USE_BLOCKING: Final = "set worker.device_copies to blocking (ISLES_WORKER__DEVICE_COPIES) and report this output"
 
 
@@ -42,30 +40,26 @@ def examine_device(device: torch.device) -> list[Finding]:
     for name, check in checks.items():
         try:
             findings.append(check())
-        except (IslesError, RuntimeError, TimeoutError, TypeError) as error:
+        except (IslesError, RuntimeError, TypeError) as error:
             advice = "free 1 GB on the device" if is_out_of_memory(error) else USE_BLOCKING
             findings.append(Finding(name, "wrong", str(error).partition("\n")[0] or repr(error), advice))
     return findings
 
 
 def _check_rounds(check: str, device: torch.device, dtype: torch.dtype, mode: Mode) -> Finding:
-    with closing(RoundTrial(HOST, dtype, mode)) as reference, closing(RoundTrial(device, dtype, mode)) as trial:
-        expected = reference.train()
-        is_equal = all(map(torch.equal, trial.train(reference.payloads), expected, strict=True))
-        if not is_equal or not all(map(_are_alike, trial.payloads, reference.payloads, strict=True)):
+    with (
+        closing(RoundCheck(HOST, dtype, mode, WORKLOAD)) as reference,
+        closing(RoundCheck(device, dtype, mode, WORKLOAD)) as trial,
+    ):
+        if difference := trial.difference(reference):
             advice = "check the device and its driver before training" if mode == "blocking" else USE_BLOCKING
-            return Finding(check, "wrong", f"the {'deltas' if is_equal else 'weights'} differ from the CPU's", advice)
+            return Finding(check, "wrong", difference, advice)
         seconds = min(_round_seconds(trial, device) for _ in range(3))
     size = bytes_text(4 * trial.flat.num_values[0])
     return Finding(check, "ok", f"same weights as the CPU; a round of {size} takes {1e3 * seconds:.1f} ms")
 
 
-def _are_alike(payload: bytes, other: bytes) -> bool:
-    values, expected = (decode(one, num_values=inspect(other).num_values) for one in (payload, other))
-    return float((values != expected).float().mean()) <= OTHER_SCALES_MAX
-
-
-def _round_seconds(trial: RoundTrial, device: torch.device) -> float:
+def _round_seconds(trial: RoundCheck, device: torch.device) -> float:
     """Return the time of the training thread and the device for one contribution and one version."""
     wait = torch.get_device_module(device).synchronize
     wait()
@@ -82,8 +76,9 @@ def _round_seconds(trial: RoundTrial, device: torch.device) -> float:
 
 def _check_capture(device: torch.device) -> Finding:
     """Let the other thread do its part of a round while a graph is captured, in the mode that forbids it CUDA."""
-    with closing(RoundTrial(device, torch.float32, "streamed")) as trial:
+    with closing(RoundCheck(device, torch.float32, "streamed", WORKLOAD)) as trial:
         taken, counter, graph = trial.take(0), torch.zeros(1, device=device), torch.cuda.CUDAGraph()
+        trial.wait()
         with torch.cuda.graph(graph):
             counter.add_(1)
             trial.merge(taken)

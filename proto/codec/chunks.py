@@ -1,22 +1,12 @@
 """Helpers for processing a numpy vector in chunks of blocks."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import numpy as np
 import numpy.typing as npt
 
 Vector = npt.NDArray[np.float32]
 Bytes = npt.NDArray[np.uint8]
-
-Fill = Callable[[int, int], object]
-"""Callback that writes values first..last-1 of the vector being encoded.
-
-Calls cover the vector once, in order, just before each range is first read, so the values are still in cache.
-"""
-
-
-def fill_nothing(first: int, last: int) -> None:
-    """Do nothing: the `Fill` for a vector that is already populated."""
 
 
 def rows(vector: Vector, first: int, last: int, block_values: int) -> Vector:

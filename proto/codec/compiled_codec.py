@@ -44,9 +44,7 @@ class Levels:
         """Decode the values from index `first` on into `out`."""
         self.check_range(first, first + out.size)
         kernels.unpack(self.packed, self.scales, first, out)
-        for start, left, right, exponent in overlapping(self.factors, first, first + out.size):
-            kernels.add_product(left, right, np.float32(2.0**exponent), first - start, out)
-        return out
+        return add_products(self.factors, first, out)
 
     def compress(self, num_threads: int = 0) -> Encoded:
         """Build the payload. See `pack_apart` for `num_threads`."""
@@ -54,21 +52,21 @@ class Levels:
         return packed_levels(self.codec, self.num_values, self.scales, pieces, num_threads)
 
 
-def quantise(codec: StepCodec, vector: Vector, anchor: Vector | None = None, residual: Vector | None = None) -> Levels:
-    """Quantise `vector`, or anchor - vector + residual, in one pass. Raises like `encode_steps`."""
-    peaks, scales, packed = quantise_blocks(codec, vector, anchor, residual)
+def add_products(all_factors: Sequence[Factors], first: int, out: Vector) -> Vector:
+    """Compute `factors.add_products`."""
+    for start, left, right, exponent in overlapping(all_factors, first, first + out.size):
+        kernels.add_product(left, right, np.float32(2.0**exponent), first - start, out)
+    return out
+
+
+def quantise(codec: StepCodec, vector: Vector) -> Levels:
+    """Quantise `vector` in one pass. Raises like `encode_steps`."""
+    peaks, scales, packed = quantise_blocks(codec, vector)
     drop_small_blocks(codec, peaks, scales, packed)
     return Levels(codec, vector.size, scales, packed)
 
 
-def quantise_blocks(
-    codec: StepCodec,
-    vector: Vector,
-    anchor: Vector | None = None,
-    residual: Vector | None = None,
-    *,
-    coarseness: float = 1.0,
-) -> tuple[Vector, Vector, Bytes]:
+def quantise_blocks(codec: StepCodec, vector: Vector, *, coarseness: float = 1.0) -> tuple[Vector, Vector, Bytes]:
     """Return each block's peak, scale and packed levels, whether or not the peak is encodable."""
     peaks, scales = np.empty((2, codec.num_blocks(vector.size)), np.float32)
     packed, lift = np.empty((len(scales), codec.block_bytes), np.uint8), np.float32(codec.lift)
@@ -76,11 +74,8 @@ def quantise_blocks(
 
     def task(first: int, last: int) -> None:
         blocks = slice(first // STEP_BLOCK_VALUES, codec.num_blocks(last))
-        values, base, carried = (
-            vector[:0] if one is None else rows(one, blocks.start, blocks.stop, STEP_BLOCK_VALUES).reshape(-1)
-            for one in (vector, anchor, residual)
-        )
-        kernels.quantise(values, base, carried, last - first, step, lift, peaks[blocks], scales[blocks], packed[blocks])
+        values = rows(vector, blocks.start, blocks.stop, STEP_BLOCK_VALUES).reshape(-1)
+        kernels.quantise(values, last - first, step, lift, peaks[blocks], scales[blocks], packed[blocks])
 
     run_spans(task, vector.size)
     return peaks, scales, packed

@@ -15,7 +15,6 @@ from isles.proto.codec.chunks import Vector
 from isles.proto.codec.frame import Buffer, Encoded, bound_bytes, inspect_for
 from isles.proto.codec.parallel import run_spans
 from isles.proto.codec.registry import packed_codec
-from isles.proto.runtime.cores import available_cores
 lazy from isles.proto.codec import compiled_codec
 lazy from isles.proto.codec.compiled_codec import accumulate, quantise, read_levels
 
@@ -60,26 +59,6 @@ def encode_with_stats(name: str, values: Vector, *, is_fixed_order: bool = True)
     if codec and is_fixed_order and uses_kernels(vector.size):
         return quantise(codec, vector).compress()
     return numpy_codec.encode_with_stats(name, vector, is_fixed_order=is_fixed_order)
-
-
-def encode_contribution(name: str, theta: Vector, anchor: Vector, residual: Vector | None = None) -> Encoded:
-    """Encode anchor - theta + residual like `encode_with_stats`, and compress it on all cores.
-
-    All are contiguous [n] float32. `theta` may be overwritten: allocating a vector takes as long as quantising it.
-    """
-    codec, theta = packed_codec(name), numpy_codec.checked_input(theta)
-    if anchor.shape != theta.shape or (residual is not None and residual.shape != theta.shape):
-        raise ValueError(f"The anchor and residual must have the {theta.size} values of the parameters")
-    if codec and uses_kernels(theta.size):
-        return quantise(codec, theta, anchor, residual).compress(available_cores())
-
-    def fill(first: int, last: int) -> None:
-        with np.errstate(over="ignore", invalid="ignore"):  # the codec reports non-finite values
-            part = np.subtract(anchor[first:last], theta[first:last], out=theta[first:last])
-            if residual is not None:
-                part += residual[first:last]
-
-    return numpy_codec.encode_with_stats(name, theta, fill)
 
 
 def encode_state(values: Vector) -> bytes:

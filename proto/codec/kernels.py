@@ -93,35 +93,19 @@ def _level(ratio: float32, lift: float32, top: float32) -> int32:
     return int32(math.copysign(min(top, lifted), ratio))
 
 
-@kernel(_IN, _IN, _IN, types.int64, types.float64, types.float32, _OUT, _OUT, _BYTES_OUT)
+@kernel(_IN, types.int64, types.float64, types.float32, _OUT, _OUT, _BYTES_OUT)
 def quantise(
-    values: Vector,
-    anchor: Vector,
-    residual: Vector,
-    size: int,
-    step: float,
-    lift: float32,
-    peaks: Vector,
-    scales: Vector,
-    packed: Bytes,
+    values: Vector, size: int, step: float, lift: float32, peaks: Vector, scales: Vector, packed: Bytes
 ) -> None:
     """Measure, quantise and pack each block of `values`, which is zero-padded after `size` values.
 
-    Unless they are empty, `anchor` and `residual` turn the input into anchor - values + residual. If a block's peak is
-    not encodable, its scale and levels are meaningless.
+    If a block's peak is not encodable, its scale and levels are meaningless.
     """
-    delta, narrow, wide = np.empty(BLOCK, float32), np.empty(BLOCK, float32), np.empty(BLOCK, float64)
+    narrow, wide = np.empty(BLOCK, float32), np.empty(BLOCK, float64)
     level_max = 2 if packed.shape[1] == THIRD else 7
     top = float32(level_max)
     for number in range(len(packed)):
-        start, stop, row = number * BLOCK, (number + 1) * BLOCK, packed[number]
-        block, base, carried = values[start:stop], anchor[start:stop], residual[start:stop]
-        if base.size:
-            for i in range(BLOCK):
-                delta[i] = base[i] - block[i]
-            for i in range(carried.size):
-                delta[i] += carried[i]
-            block = delta
+        block, row = values[number * BLOCK : (number + 1) * BLOCK], packed[number]
         bits = int32(0)
         for i in range(BLOCK):
             bits = max(bits, int32(float32(abs(block[i])).view(int32)))  # NaN has the largest bits
@@ -223,28 +207,42 @@ def add_multiple(values: Vector, weights: Vector, factor: float32) -> None:
         values[i] += weights[i] * factor
 
 
+@inner
+def _add_four_directions(weights: Vector, scaled: Vector, upper: Vector, lower: Vector) -> None:
+    a, b, c, d = weights[0, 0], weights[1, 0], weights[2, 0], weights[3, 0]
+    e, f, g, h = weights[0, 1], weights[1, 1], weights[2, 1], weights[3, 1]
+    for i in range(upper.size):
+        w, x, y, z = scaled[0, i], scaled[1, i], scaled[2, i], scaled[3, i]
+        upper[i] += (a * w + b * x) + (c * y + d * z)
+        lower[i] += (e * w + f * x) + (g * y + h * z)
+
+
+@inner
+def _add_row(sums: Vector, at: int, out: Vector) -> None:
+    part, source = out[max(0, at) : max(0, at + sums.size)], sums[max(0, -at) :]
+    for i in range(part.size):
+        part[i] += source[i]
+
+
 @kernel(_INTEGERS, _INTEGERS, types.float32, types.int64, _OUT)
 def add_product(left: Integers, right: Integers, unit: float32, skipped: int, out: Vector) -> None:
     """Add unit * left @ right, from its flat index `skipped` on, to `out`. A negative index skips values of `out`."""
     (rank, width), groups = right.shape, -(-len(right) // 4)
-    scaled, weights = np.zeros((groups, 4, width), float32), np.zeros((groups, 4), float32)
+    scaled, weights = np.zeros((groups, 4, width), float32), np.zeros((groups, 4, 2), float32)
     for number in range(rank):
         for i in range(width):
             scaled[number // 4, number % 4, i] = float32(right[number, i]) * unit
-    sums = np.empty(width, float32)
-    for row in range(len(left)):
+    upper, lower = np.empty(width, float32), np.empty(width, float32)
+    for row in range(0, len(left), 2):  # two rows share the loads of `scaled`
         for number in range(rank):
-            weights[number // 4, number % 4] = left[row, number]
-        sums[:] = 0
+            weights[number // 4, number % 4, 0] = left[row, number]
+            weights[number // 4, number % 4, 1] = left[min(row + 1, len(left) - 1), number]
+        upper[:] = lower[:] = 0
         for group in range(groups):
-            a, b, c, d = weights[group, 0], weights[group, 1], weights[group, 2], weights[group, 3]
-            for i in range(width):
-                pair = a * scaled[group, 0, i] + b * scaled[group, 1, i]
-                sums[i] += pair + (c * scaled[group, 2, i] + d * scaled[group, 3, i])
-        at = row * width - skipped
-        part, source = out[max(0, at) : max(0, at + width)], sums[max(0, -at) :]
-        for i in range(part.size):
-            part[i] += source[i]
+            _add_four_directions(weights[group], scaled[group], upper, lower)
+        _add_row(upper, row * width - skipped, out)
+        if row + 1 < len(left):
+            _add_row(lower, (row + 1) * width - skipped, out)
 
 
 @kernel(types.Array(types.uint8, 1, "C", readonly=True), _IN, _OUT)

@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 
 from isles.proto.codec import numpy_quantise
-from isles.proto.codec.chunks import Bytes, Fill, Vector, fill_nothing, rows, spans
+from isles.proto.codec.chunks import Bytes, Vector, rows, spans
 from isles.proto.codec.factors import add_products, read_factors
 from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, inspect, pack, pack_planes, refusal, unpack
 from isles.proto.codec.numpy_quantise import decode_steps, encode_steps
@@ -40,13 +40,12 @@ def encode(name: str, values: Vector, *, is_fixed_order: bool = True) -> bytes:
     return encode_with_stats(name, values, is_fixed_order=is_fixed_order).payload
 
 
-def encode_with_stats(name: str, values: Vector, fill: Fill = fill_nothing, *, is_fixed_order: bool = True) -> Encoded:
+def encode_with_stats(name: str, values: Vector, *, is_fixed_order: bool = True) -> Encoded:
     """Encode like `encode`, and also report whether the payload decodes to all zeros."""
     codec = codec_named(name)
     vector = checked_input(values)
     if isinstance(codec, StepCodec):
-        return encode_steps(codec, vector, fill, is_fixed_order=is_fixed_order)
-    fill(0, vector.size)
+        return encode_steps(codec, vector, is_fixed_order=is_fixed_order)
     if isinstance(codec, BlockCodec):
         return _encode_blocks(codec, vector)
     return _encode_planes(codec, vector)

@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from isles.proto.codec import numpy_sparse
-from isles.proto.codec.chunks import Bytes, Fill, Vector, fill_nothing, rows, spans
+from isles.proto.codec.chunks import Bytes, Vector, rows, spans
 from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, pack_apart, refusal
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, StepCodec
 from isles.proto.codec.rle import read_runs
@@ -41,21 +41,19 @@ SQUARES_SAFE_MIN: Final = 2.0**-50
 """Blocks with a peak in this range can be squared and summed in float32. Others need float64."""
 
 
-def encode_steps(
-    codec: StepCodec, vector: Vector, fill: Fill = fill_nothing, *, is_fixed_order: bool = True
-) -> Encoded:
-    """Encode `vector` ([n] float32, n >= 1), calling `fill` to populate it.
+def encode_steps(codec: StepCodec, vector: Vector, *, is_fixed_order: bool = True) -> Encoded:
+    """Encode `vector` ([n] float32, n >= 1).
 
     Raises NonFiniteError for NaN or infinity, and RangeError for a value that is too large.
     """
     if codec.has_runs:
-        found = numpy_sparse.quantise_vector(codec, vector, fill, is_fixed_order=is_fixed_order)
+        found = numpy_sparse.quantise_vector(codec, vector, is_fixed_order=is_fixed_order)
         check_magnitudes(codec, found.largest.peaks, span=STEP_BLOCK_VALUES)
         least = least_step_scale(found.scales)
         if ((found.scales > 0) & (found.scales < least)).any():  # rare; the minimum depends on all scales
             found = numpy_sparse.quantise_vector(codec, vector, scale_min=least, is_fixed_order=is_fixed_order)
         return packed_levels(codec, vector.size, found.scales, found.runs)
-    peaks, energies = measure(vector, fill, is_fixed_order=is_fixed_order)
+    peaks, energies = measure(vector, is_fixed_order=is_fixed_order)
     check_magnitudes(codec, peaks, span=STEP_BLOCK_VALUES)
     scales = choose_step_scales(codec, peaks, energies, vector.size)
     return packed_levels(codec, vector.size, scales, quantise_vector(codec, vector, scales))
@@ -97,14 +95,13 @@ def packed_levels(
     return Encoded(payload, bool(is_zero.all()))
 
 
-def measure(vector: Vector, fill: Fill = fill_nothing, *, is_fixed_order: bool = True) -> tuple[Vector, Energies]:
+def measure(vector: Vector, *, is_fixed_order: bool = True) -> tuple[Vector, Energies]:
     """Return each block's peak magnitude (propagating NaN) and sum of squares, both [blocks]."""
     blocks = -(-vector.size // STEP_BLOCK_VALUES)
     peaks, energies = np.empty(blocks, np.float32), np.empty(blocks)
     scratch = np.empty((min(blocks, CHUNK_BLOCKS), STEP_BLOCK_VALUES), np.float32)
     with np.errstate(over="ignore", invalid="ignore", under="ignore"):
         for first, last in spans(blocks, CHUNK_BLOCKS):
-            fill(first * STEP_BLOCK_VALUES, min(last * STEP_BLOCK_VALUES, vector.size))
             chunk = rows(vector, first, last, STEP_BLOCK_VALUES)
             magnitudes, peak = np.abs(chunk, out=scratch[: len(chunk)]), peaks[first:last]
             magnitudes.view(np.uint32).max(axis=1, out=peak.view(np.uint32))  # faster; NaN has the largest bits

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from isles.proto.codec.chunks import Bytes, Fill, Vector, fill_nothing, rows, spans
+from isles.proto.codec.chunks import Bytes, Vector, rows, spans
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, StepCodec
 from isles.proto.codec.rle import Places, RunWriter
 from isles.proto.codec.scales import choose_sparse_scales
@@ -64,7 +64,7 @@ class Quantised(NamedTuple):
 
 
 def quantise_vector(
-    codec: StepCodec, vector: Vector, fill: Fill = fill_nothing, *, scale_min: float = 0.0, is_fixed_order: bool = True
+    codec: StepCodec, vector: Vector, *, scale_min: float = 0.0, is_fixed_order: bool = True
 ) -> Quantised:
     """Measure and quantise a vector ([n] float32, n >= 1) in one pass.
 
@@ -76,7 +76,6 @@ def quantise_vector(
     runs = []
     with np.errstate(over="ignore", invalid="ignore"):
         for first, last in spans(blocks, CHUNK_BLOCKS):
-            fill(first * STEP_BLOCK_VALUES, min(last * STEP_BLOCK_VALUES, vector.size))
             chunk = rows(vector, first, last, STEP_BLOCK_VALUES)
             magnitudes = np.abs(chunk, out=scratch[: last - first])
             largest = Largest(*(part[first:last] for part in found))

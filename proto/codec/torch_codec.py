@@ -2,6 +2,7 @@
 
 from typing import Final, Literal
 
+import numpy as np
 import torch
 
 from isles.proto.codec import dispatch
@@ -13,6 +14,13 @@ HOST: Final = torch.device("cpu")
 
 _EXACT_DTYPES: Final = frozenset({torch.float32, torch.float16, torch.bfloat16})
 """Types that convert to float32 without loss."""
+
+
+def empty_vector(size: int, device: torch.device) -> torch.Tensor:
+    """Return a float32 vector. The host's is in numpy's huge pages, which fill several times faster than torch's."""
+    if device == HOST:
+        return torch.from_numpy(np.empty(size, np.float32))
+    return torch.empty(size, dtype=torch.float32, device=device)
 
 
 def encode(name: str, values: torch.Tensor) -> bytes:

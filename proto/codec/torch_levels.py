@@ -12,10 +12,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from isles.proto.codec.chunks import Bytes, Vector
+from isles.proto.codec.chunks import Bytes, Vector, spans
 from isles.proto.codec.dispatch import uses_kernels
 from isles.proto.codec.frame import Buffer, Encoded, inspect_for, unpack_into
 from isles.proto.codec.numpy_quantise import (
+    CHUNK_BLOCKS,
     decode_packed,
     drop_small_blocks,
     measure,
@@ -27,7 +28,7 @@ from isles.proto.codec.parallel import run_spans
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, STEP_SCALE_BITS, StepCodec
 from isles.proto.codec.scales import STEP_FLAT_LEVEL, choose_step_scales, read_step_scales
 from isles.proto.runtime.cores import available_cores
-lazy from isles.proto.codec.compiled_codec import Levels, quantise_blocks
+lazy from isles.proto.codec.compiled_codec import Levels, accumulate, quantise_blocks
 
 TINY: Final = torch.finfo(torch.float32).tiny
 DROPPED_BITS: Final = 23 - STEP_SCALE_BITS
@@ -85,14 +86,35 @@ def dequantise(codec: StepCodec, scales: Tensor, packed: Tensor) -> Tensor:
     """Return the values of whole blocks, [blocks x STEP_BLOCK_VALUES] float32."""
     if packed.is_cpu:
         out = np.empty(len(packed) * STEP_BLOCK_VALUES, np.float32)
-        decode_on_host(codec, scales.numpy(), packed.numpy(), out)
+        _decode_on_host(codec, scales.numpy(), packed.numpy(), out)
         return torch.from_numpy(out)
+    return _levels(codec, packed).mul(scales[:, None]).view(-1)
+
+
+def add_levels(codec: StepCodec, scales: Tensor, packed: Tensor, out: Tensor) -> None:
+    """Add the values of these blocks to `out`, which may cut the last one short. It needs no second vector."""
+    if not out.is_cpu:
+        levels, (num_whole, num_left) = _levels(codec, packed), divmod(len(out), STEP_BLOCK_VALUES)
+        whole, rest = out.tensor_split([len(out) - num_left])
+        whole.view(num_whole, STEP_BLOCK_VALUES).addcmul_(levels[:num_whole], scales[:num_whole, None])
+        if num_left:
+            rest.addcmul_(levels[-1, :num_left], scales[-1:])
+    elif uses_kernels(len(out)):
+        terms, vector = [Levels(codec, len(out), scales.numpy(), packed.numpy())], out.numpy()
+        run_spans(lambda first, last: accumulate(terms, [1], first, vector[first:last], is_first=False), len(out))
+    else:
+        for first, last in spans(len(packed), CHUNK_BLOCKS):
+            part = out[first * STEP_BLOCK_VALUES : last * STEP_BLOCK_VALUES]
+            part += dequantise(codec, scales[first:last], packed[first:last])[: len(part)]
+
+
+def _levels(codec: StepCodec, packed: Tensor) -> Tensor:
+    """Return [blocks, STEP_BLOCK_VALUES] int8."""
     digits = packed[:, None].div(_units(codec, packed.device), rounding_mode="trunc").fmod_(codec.base)
-    return digits.view(torch.int8).sub_(codec.level_max).mul(scales[:, None, None]).view(-1)
+    return digits.view(torch.int8).sub_(codec.level_max).flatten(1)
 
 
-def decode_on_host(codec: StepCodec, scales: Vector, packed: Bytes, out: Vector) -> None:
-    """Fill `out` with the values of these blocks, of which the last may be cut short."""
+def _decode_on_host(codec: StepCodec, scales: Vector, packed: Bytes, out: Vector) -> None:
     if uses_kernels(out.size):
         levels = Levels(codec, out.size, scales, packed)
         run_spans(lambda first, last: levels.unpack(first, out[first:last]), out.size)

@@ -196,6 +196,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "learner.drained": ("learner", "steps", "tokens"),
     # worker, evaluator
     "device.selected": ("device", "name", "threads"),
+    "device.blocking": ("text",),
     "evaluator.moved": ("text",),
     "gpu.unusable": ("text",),
     "data.older_rules": ("text",),

@@ -188,11 +188,11 @@ class ModelSize:
         return 2 * self.store_bytes_min(sync, features) - self.snapshot_bytes + num_versions * version
 
     def learner_memory_bytes(self, sync: SyncSettings) -> int:
-        """Return a learner's host memory for anchors, payloads and two fragments.
+        """Return a learner's host memory for versions, anchors, payloads and two fragments.
 
         The model, its optimizer, 16-bit rounding residuals and the copy for a checkpoint come on top.
         """
-        num_copies = 1 if sync.apply_rule == "rebase" else 2
+        num_copies = 2 if sync.apply_rule == "rebase" else 3
         if self.num_fragments > 1 and SyncSettings(preset=sync.preset).num_fragments == 1:
             num_copies += 1  # a whole-model preset snapshots all fragments at once
         vectors = VALUE_BYTES * (num_copies * self.num_values + 2 * self.largest_values)

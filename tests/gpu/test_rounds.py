@@ -10,11 +10,11 @@ import pytest
 import torch
 from integration.learner.conftest import make_cluster  # noqa: F401 - a fixture
 from torch import nn
-from unit.workers.learner.sync.test_device_deltas import *  # noqa: F403 - they run here too
-from unit.workers.learner.sync.test_device_deltas import MIXED, RULES, act_at_random
+from unit.workers.learner.sync.test_deltas import *  # noqa: F403 - they run here too
+from unit.workers.learner.sync.test_deltas import MIXED, RULES, act_at_random
 
 from isles import Budget, Learner, SyncSettings
-from isles.ops.doctor.device import examine_device
+from isles.ops.doctor.device import WORKLOAD, examine_device
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run.manifest import Manifest
 from isles.workers.learner.checkpoint import read_verified
@@ -25,7 +25,7 @@ from isles.workers.learner.session.trial_round import time_round
 from isles.workers.learner.sync import masks
 from isles.workers.learner.tensors import windows
 from isles.workers.learner.tensors.inspection import describe
-from support.rounds import Worker, make_model
+from support.rounds import PlainWorker, Worker, make_model
 
 MATRICES = [(256, 240)] * 8
 NUM_VALUES = 8 * 256 * 240
@@ -167,10 +167,13 @@ def finding_races(emulator, monkeypatch):
 
 
 def race(rule):
-    host, other = Worker(make_model("cpu", MIXED[:2]), **rule), Worker(make_model("cuda", MIXED[:2]), False, **rule)
+    host, other = (
+        PlainWorker(make_model("cpu", MIXED[:2]), **rule),
+        Worker(make_model("cuda", MIXED[:2]), False, **rule),
+    )
     for fragment in (0, 1, 0):
-        for worker in (host, other):
-            worker.encode(worker.take(fragment))
+        host.take(fragment)
+        other.encode(other.take(fragment))
     return len(list(act_at_random(host, other, 50)))
 
 
@@ -193,8 +196,7 @@ def test_the_doctor_finds_a_snapshot_that_is_overwritten(monkeypatch):
         return buffer(self)
 
     monkeypatch.setattr("isles.ops.doctor.device._check_capture", lambda device: None)
-    monkeypatch.setattr("isles.ops.doctor.round_trial.BUSY_KERNELS", 1)
-    monkeypatch.setattr("isles.ops.doctor.round_trial.WIDTH", 40)
+    monkeypatch.setattr("isles.ops.doctor.device.WORKLOAD", WORKLOAD._replace(width=40, busy_kernels=1))
     monkeypatch.setattr(SideStream, "running", late_buffer)
     wrong = [one for one in filter(None, examine_device(torch.device("cuda:0"))) if one.verdict != "ok"]
     assert [one.check for one in wrong] == ["float32 streamed", "bfloat16 streamed"]

@@ -11,6 +11,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSeq2SeqLM, AutoTokeni
 
 from isles.ops.cli.main import run as run_command
 from isles.ops.doctor import training
+from isles.ops.doctor.device import WORKLOAD
 from isles.ops.doctor.findings import Finding
 from support.model_sweep import publish
 
@@ -121,8 +122,7 @@ def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys, has_ru
     """
     if is_emulated:
         monkeypatch.setattr("isles.ops.doctor.device._check_capture", lambda device: Finding("graph capture", "ok", ""))
-        monkeypatch.setattr("isles.ops.doctor.round_trial.BUSY_KERNELS", 1)  # they only keep a real GPU busy
-        monkeypatch.setattr("isles.ops.doctor.round_trial.WIDTH", 256)
+        monkeypatch.setattr("isles.ops.doctor.device.WORKLOAD", WORKLOAD._replace(width=256, busy_kernels=1))
     checks = {
         "float32 on the GPU",
         "bfloat16 streamed",

@@ -52,15 +52,12 @@ def test_batched_gradients_match_per_learner_gradients() -> None:
     import torch
 
     from benchmarks.convergence.fleet import Fleet
-    from isles.proto.run.manifest import Manifest, TensorSpec
     from isles.workers.trainer.tasks.discovery import load_task
 
     task = load_task("gpt", {"layers": 1, "width": 16, "heads": 2, "context": 16, "batch_size": 2})
-    shapes = {name: tuple(one.shape) for name, one in task.build_model(1).named_parameters()}
-    specs = [TensorSpec(name, shape, "float32", "parameter") for name, shape in shapes.items()]
-    fleet = Fleet(task, Manifest.build(specs, {}, 2), seed=1, num_members=3)
+    fleet = Fleet(task, seed=1, num_members=3)
     batches = [task.batches({shard: 0}, seed=1).next_batch() for shard in range(3)]
-    fleet.fragments_of(1)[0][:] += 0.01
+    fleet.values[1] += 0.01
     fleet.begin(1, batches[1])
     fleet.begin(2, batches[2])
     fleet.end(2)
@@ -72,25 +69,3 @@ def test_batched_gradients_match_per_learner_gradients() -> None:
         for one, other in zip(alone.parameters(), fleet.models[member].parameters(), strict=True):
             torch.testing.assert_close(one.grad, other.grad)
     assert all(not one.grad.any() for one in fleet.models[0].parameters())
-
-
-def test_a_striped_parameter_trains_like_a_whole_one() -> None:
-    import torch
-
-    from benchmarks.convergence.fleet import Fleet
-    from isles.proto.run.manifest import Manifest
-    from isles.workers.learner.tensors.inspection import describe
-    from isles.workers.trainer.tasks.discovery import load_task
-
-    task = load_task("gpt", {"layers": 1, "width": 16, "heads": 2, "context": 16, "batch_size": 2})
-    specs, found = describe(task.build_model(1)).specs, []
-    for stripes in ({}, {"head.weight": 3}):
-        fleet = Fleet(task, Manifest.build(specs, {}, 3, stripes), seed=1, num_members=1)
-        optimizer, batches = torch.optim.SGD(fleet.models[0].parameters(), lr=0.1), task.batches({0: 0}, seed=1)
-        for _ in range(2):
-            fleet.values *= 1.5  # as a version changes them
-            fleet.begin(0, batches.next_batch())
-            fleet.end(0)
-            fleet.step(0, optimizer)
-        found.append(fleet.models[0].state_dict())
-    torch.testing.assert_close(*found)

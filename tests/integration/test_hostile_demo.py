@@ -8,16 +8,9 @@ from typing import Any
 
 import pytest
 import torch
-from torch import nn
 
 from isles.proto.codec.torch_codec import decode
-from isles.proto.run.ids import ContributionId
-from isles.proto.run.manifest import Manifest
-from isles.workers.learner.sync import delta_buffers
-from isles.workers.learner.sync.delta import PendingDelta
-from isles.workers.learner.sync.events import SubmitDelta
-from isles.workers.learner.tensors.flat import FlatModel
-from isles.workers.learner.tensors.inspection import describe
+from support.rounds import Worker, make_model
 from support.wait import WAIT_SECONDS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -54,19 +47,16 @@ def program() -> Any:
 
 @pytest.mark.parametrize("codec", ["fp32", "int4"])
 def test_attacker_tampers_with_the_payload_but_not_its_own_state(program: Any, codec: Any) -> None:
-    tensors = describe(nn.Linear(20, 10))
-    flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1))
-    [count] = flat.num_values
-    anchor, work = torch.full((count,), 3.0), torch.linspace(-1.0, 1.0, count)
-    tampered = {}
+    work, tampered = torch.linspace(-1.0, 1.0, 210), {}
     for attack in ("sign-flipped", "scaled x100", "random"):
-        attacker = program.Attacker(attack, seed=1)
-        take = SubmitDelta(0, ContributionId("eu-3", 0, "ab" * 8, 1), 3, 30, 3, 1.5, {})
-        sent = attacker.encode_delta(delta_buffers.Taken(take, codec, PendingDelta(anchor), anchor - work), flat)
-        tampered[attack] = decode(sent.payload, num_values=count)
+        attacker, worker = program.Attacker(attack, seed=1), Worker(make_model("cpu", shapes=[(210,)]), num_fragments=1)
+        worker.model[0].data.sub_(work)
+        sent = attacker.encode_delta(worker.take(0, codec), worker.flat)
+        tampered[attack] = decode(sent.payload, num_values=210)
         with attacker.installed():
-            delta_buffers.add_decoded(sent.payload, subtracted := torch.zeros(count), sign=1)
-        assert torch.allclose(subtracted, work, atol=0.1)
+            worker.receive(0, [worker.update(0)], sent.contribution.id, sent.payload)
+        worker.deltas.follow(0, is_own=True)
+        assert worker.unmerged(0).abs().max() < 0.1
     assert torch.allclose(tampered["sign-flipped"], -work, atol=0.1)
     assert torch.allclose(tampered["scaled x100"], 100.0 * work, atol=10.0)
     norm = torch.linalg.vector_norm

@@ -1,21 +1,21 @@
-"""A learner's deltas without threads or a broker, with the arithmetic on the host or in windows."""
+"""A learner's deltas without threads or a broker, and the same by the plain definition."""
+
+from types import SimpleNamespace
 
 import torch
 from torch import nn
 
-from isles.proto.codec.torch_codec import decode, encode
+from isles.proto.codec.torch_codec import HOST, decode, encode
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import NO_STRIPES, Manifest
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.comm.delta_encoding import encode_delta
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers
-from isles.workers.learner.sync.device_deltas import DeviceDeltas
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.deltas import Deltas
 from isles.workers.learner.sync.events import SubmitDelta
-from isles.workers.learner.sync.part_deltas import PartDeltas
 from isles.workers.learner.sync.parts import Parts
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
-from isles.workers.learner.tensors.windows import whole_parts
 from support.wait import until
 
 SHAPES = [(40, 90), (11, 9), (20, 3, 4, 5), (2100,), (5,), (), (0,)]
@@ -30,28 +30,36 @@ def make_model(device, dtypes=(torch.float32,), shapes=SHAPES):
     return nn.ParameterList(one.t() if one.shape == (11, 9) else one for one in values)
 
 
-class Worker:
-    """Uses windows if `has_room` is not None. A test may change it, and call `own.place`."""
+def host_deltas(flat, sync):
+    return Deltas(flat, sync, Parts.alone(flat, sync, HOST))
 
-    def __init__(self, model, has_room=None, num_fragments=2, stripes=NO_STRIPES, **sync):
+
+def unmerged_after_following(harness):
+    """Let a model of zeros follow the newest version of fragment 0, and return its delta."""
+    harness.flat.scatter(0, torch.zeros(harness.flat.num_values[0]))
+    harness.deltas.follow(0, is_own=True)
+    return harness.deltas.snapshots()[0].contribution(harness.flat.gather(0))
+
+
+class Worker:
+    """A test may change `has_room`, and call `own.place`."""
+
+    def __init__(self, model, has_room=True, num_fragments=2, stripes=NO_STRIPES, **sync):
         self.model, self.has_room, self.sync = model, has_room, SyncSettings(**sync)
         tensors = describe(model)
         self.flat = flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, num_fragments, stripes))
-        self.deltas, self.own = DeltaBuffers(flat, self.sync), None
-        if has_room is not None:
-            held = whole_parts(slot.place for slot in flat.slots().values())
-            self.own = PartDeltas(flat.manifest, self.sync, flat.slots(), held, flat.device, self._has_room)
-            self.deltas = DeviceDeltas(flat, self.sync, Parts(self.own, flat))
+        self.deltas = self._make_deltas()
         self.heads = [flat.gather(fragment) for fragment in range(num_fragments)]
         self.versions, self._num_taken = [0] * num_fragments, 0
         for fragment, head in enumerate(self.heads):
             self.deltas.advance(fragment, 0, head.clone(), None, None)
             self.deltas.reset(fragment)
-        if self.own is not None:
-            self.own.place()
+        self.own.place()
 
-    def _has_room(self, *_, **__):
-        return self.has_room
+    def _make_deltas(self):
+        parts = Parts.alone(self.flat, self.sync, self.flat.device, lambda *_, **__: self.has_room)
+        self.own = parts.own
+        return Deltas(self.flat, self.sync, parts)
 
     def take(self, fragment, codec="step1.5", decay=()):
         self._num_taken += 1
@@ -59,11 +67,8 @@ class Worker:
         return self.deltas.take(SubmitDelta(fragment, named, 0, 1, 1, 1.0, {}, decay=decay), codec)
 
     def encode(self, taken):
-        until(lambda: getattr(taken, "is_ready", True), "the device")
-        try:
-            return encode_delta(taken, self.flat)
-        finally:
-            self.deltas.release(taken.take.id)
+        until(lambda: taken.is_ready, "the device")
+        return encode_delta(taken, self.flat)
 
     def receive(self, fragment, updates, merged=None, payload=None, *, is_snapshot=False):
         """Advance by these payloads, as the outer has."""
@@ -89,3 +94,37 @@ class Worker:
 
     def unmerged(self, fragment):
         return self.deltas.snapshots()[fragment].contribution(self.flat.gather(fragment))
+
+
+class PlainDeltas:
+    """What `Deltas` must compute: `PendingDelta` on whole vectors."""
+
+    def __init__(self, flat, sync):
+        self.flat, self.sync, self.pending = flat, sync, {}
+
+    def advance(self, fragment, version, values, merged, payload, updates=()):
+        delta = self.pending.setdefault(fragment, PendingDelta.under(self.sync, values))
+        is_own = payload is not None and merged == delta.open
+        delta.advance(version, values, decode(payload, num_values=len(values)) if is_own else None)
+
+    def take(self, instruction, codec):
+        self.pending[instruction.fragment].open = instruction.id
+        return encode(codec, self.pending[instruction.fragment].contribution(self.flat.gather(instruction.fragment)))
+
+    def follow(self, fragment, *, is_own):
+        self.flat.scatter(fragment, self.pending[fragment].follow(self.flat.gather(fragment), is_own=is_own))
+
+    def reset(self, fragment):
+        self.flat.scatter(fragment, self.pending[fragment].reset())
+
+    def snapshots(self):
+        return self.pending
+
+
+class PlainWorker(Worker):
+    """The reference for a `Worker` that does the same. Its `take` returns a payload."""
+
+    own = SimpleNamespace(place=lambda: None)
+
+    def _make_deltas(self):
+        return PlainDeltas(self.flat, self.sync)

@@ -13,8 +13,7 @@ from isles.ops.planning.capacity.settings import Rates
 from isles.outer.merge.backends import open_backend
 from isles.outer.merge.interface import PARTS
 from isles.outer.merge.vector_pool import VectorPool
-from isles.proto.codec import add_decoded, decode
-from isles.proto.codec.dispatch import encode_contribution
+from isles.proto.codec import add_decoded, decode, encode
 from isles.proto.codec.frame import pack, unpack
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.codec.registry import codec_named
@@ -54,7 +53,7 @@ class _Fragment:
 
     def run(self) -> None:
         with self._timing("send"):
-            payload = encode_contribution(self._sync.codec_up, self._live.copy(), self._anchor, None).payload
+            payload = encode(self._sync.codec_up, self._anchor - self._live)
             blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
         self._merge(payload, blob, "rda")
         update = self._merge(payload, blob, WHITENED)
@@ -70,7 +69,9 @@ class _Fragment:
             values = decode(update, num_values=self._anchor.size)
             values += self._anchor
             vector_digest(values)
-            add_decoded(payload, np.subtract(self._anchor, values, out=values), sign=-1)
+            correction = decode(update, num_values=values.size)
+            values += correction  # the worker's own anchor
+            add_decoded(payload, correction)
         header, levels = unpack(payload, num_values=values.size)
         with self._timing("beside a GPU"):
             digest_of(pack(codec_named(header.codec), num_values=values.size, scale_exponent=0, raw=levels))

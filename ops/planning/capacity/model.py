@@ -313,6 +313,6 @@ def processes(settings: PlanSettings) -> list[Process]:
         ),
         Process(
             "learner", settings.sites, size.learner_memory_bytes(sync) + residuals, 2 * needed.learner_checkpoint_bytes,
-            "anchors, residuals, payloads; on disk: two checkpoints with AdamW",
+            "versions, anchors, residuals, payloads; on disk: two checkpoints with AdamW",
         ),
     ]  # fmt: skip

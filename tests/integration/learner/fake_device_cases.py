@@ -8,6 +8,7 @@ from torch import nn
 
 from isles import Budget, Learner
 from isles.ops.cli.main import run
+from isles.ops.doctor.device import WORKLOAD
 from isles.proto.observability.logs import ListLogger
 from support.fake_device import DEVICE
 
@@ -90,7 +91,7 @@ def test_the_example_task_validates_and_samples(pytestconfig, monkeypatch):
 def test_the_doctor_passes_a_device_without_streams(monkeypatch, capsys):
     monkeypatch.setattr("isles.ops.cli.doctor.choose_device", lambda name: torch.device(DEVICE))
     monkeypatch.setattr("isles.ops.cli.doctor.examine_training", lambda *_: [])  # no other process has this device
-    monkeypatch.setattr("isles.ops.doctor.round_trial.WIDTH", 18)
+    monkeypatch.setattr("isles.ops.doctor.device.WORKLOAD", WORKLOAD._replace(width=18))
     assert run(["doctor", "--device", "cuda", "--json"]) == 0
     verdicts = {one["check"]: one["verdict"] for one in json.loads(capsys.readouterr().out)["findings"]}
     assert verdicts == dict.fromkeys(["device", "float32 blocking", "bfloat16 blocking"], "ok")

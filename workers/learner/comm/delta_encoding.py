@@ -1,20 +1,18 @@
-"""Quantise a pending delta into a contribution and its payload. CPU-heavy; performs no I/O."""
+"""Make a contribution and its payload from a delta that was taken. CPU-heavy; performs no I/O."""
 
 from dataclasses import dataclass
 
 import torch
 
 from isles.proto.codec.buffer_changes import Mode, marked
-from isles.proto.codec.dispatch import encode_contribution
-from isles.proto.codec.torch_codec import encode_with_stats
+from isles.proto.codec.torch_codec import encode
 from isles.proto.messages import BlobRef, Contribution
 from isles.proto.run.codec_names import CodecName
 from isles.proto.runtime.digests import digest_of
+from isles.workers.learner.sync.buffer_delta import TakenBuffers
 from isles.workers.learner.sync.decay import Decay, report_of, tensor_slot
-from isles.workers.learner.sync.delta_buffers import Taken
+from isles.workers.learner.sync.deltas import Taken
 from isles.workers.learner.sync.events import SubmitDelta
-from isles.workers.learner.sync.parts import Quantised
-from isles.workers.learner.sync.still_rows import confirm_decay
 from isles.workers.learner.tensors.flat import FlatModel
 
 
@@ -28,7 +26,7 @@ class Encoded:
     """The `tensor_slot` of each tensor whose decay the delta does not bear out."""
 
 
-def encode_delta(command: Taken | Quantised, flat: FlatModel) -> Encoded | None:
+def encode_delta(command: Taken, flat: FlatModel) -> Encoded | None:
     """Encode a pending delta. Return None if it decodes to zeros and need not be sent.
 
     A zero delta of parameters is still sent if it represents tokens. Progress counts every token in each fragment, so a
@@ -37,34 +35,27 @@ def encode_delta(command: Taken | Quantised, flat: FlatModel) -> Encoded | None:
     Raises:
         NonFiniteError: If a value is NaN or infinite.
         RangeError: If a value is too large for the run's codec.
-        PayloadError: If a GPU or a rank has computed with a wrong anchor.
+        PayloadError: If a device has computed with a wrong anchor.
     """
     fragment, codec = command.take.fragment, command.codec
-    if isinstance(command, Quantised):
-        encoded, decay = command.encode()
-    elif command.delta.absolute is not None:
+    if isinstance(command, TakenBuffers):
         if (values := _buffer_values(command, flat)) is None:
             return None
-        payload = encode_with_stats(codec, values).payload
+        payload = encode(codec, values)
         return Encoded(_contribution(command.take, codec, payload), payload)
-    else:
-        residual = None if command.delta.residual is None else command.delta.residual.numpy()
-        vectors = command.theta.numpy(), command.delta.anchor.numpy(), residual
-        decay = confirm_decay(command.take.decay, flat.manifest, fragment, *vectors)
-        encoded = (command.directions.encode if command.directions else encode_contribution)(codec, *vectors)
-    if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
+    encoded, decay = command.encode()
+    if encoded.is_zero and not command.take.tokens:
         return None
     pairs, count = enumerate(zip(command.take.decay, decay, strict=False)), flat.manifest.num_parameter_fragments
     unreported = tuple(tensor_slot(fragment, index, count) for index, (taken, kept) in pairs if taken != kept)
     return Encoded(_contribution(command.take, codec, encoded.payload, decay), encoded.payload, unreported)
 
 
-def _buffer_values(command: Taken, flat: FlatModel) -> torch.Tensor | None:
-    """Return the payload of buffers that are sent as values, or None if no round needs it."""
+def _buffer_values(command: TakenBuffers, flat: FlatModel) -> torch.Tensor | None:
+    """Return the values of the buffers' payload, or None if no round needs it."""
     delta = command.delta
-    assert delta.absolute is not None
     change = delta.contribution(command.theta)
-    values = torch.where(delta.absolute, command.theta, change)
+    values = change if delta.absolute is None else torch.where(delta.absolute, command.theta, change)
     if delta.marks is None:
         return values if change.any() else None
     for place, mark in zip(marked(flat.places(command.take.fragment)), delta.marks.tolist(), strict=True):

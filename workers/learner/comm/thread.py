@@ -63,7 +63,7 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import codecs_of
 from isles.proto.run.record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
-from isles.workers.learner.comm.delta_encoding import Encoded, encode_delta
+from isles.workers.learner.comm.delta_encoding import encode_delta
 from isles.workers.learner.comm.fingerprints import conflict_error
 from isles.workers.learner.comm.queues import Mailbox, RequestShards
 from isles.workers.learner.comm.reporter import Reporter
@@ -71,7 +71,7 @@ from isles.workers.learner.comm.run_watch import RunWatch
 from isles.workers.learner.comm.version_builder import BuiltVersion, VersionBuilder
 from isles.workers.learner.devices.pinned import POLL_SECONDS
 from isles.workers.learner.sync.costs import CostMeter
-from isles.workers.learner.sync.delta_buffers import CachedVersion, DeltaBuffers, Taken
+from isles.workers.learner.sync.deltas import CachedVersion, Deltas, Taken
 from isles.workers.learner.sync.events import (
     LeadLimited,
     PayloadEncoded,
@@ -81,7 +81,6 @@ from isles.workers.learner.sync.events import (
     SyncRequested,
     VersionArrived,
 )
-from isles.workers.learner.sync.parts import Quantised
 from isles.workers.learner.sync.progress_estimate import Estimate
 from isles.workers.learner.sync.state_machine import NOT_FINITE
 from isles.workers.learner.tensors.flat import FlatModel
@@ -113,7 +112,7 @@ class CommThread:
         connection: Connection,
         sync: SyncSettings,
         flat: FlatModel,
-        deltas: DeltaBuffers,
+        deltas: Deltas,
         *,
         learner: str,
         address: str,
@@ -189,7 +188,7 @@ class CommThread:
         self._clock = clock
         self._log = log
         self._commands: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        self._contributing: deque[Taken | Quantised | ContributionId] = deque()
+        self._contributing: deque[Taken | ContributionId] = deque()
         """Deltas and closed contributions, which keep their order behind a delta that a GPU has not finished."""
         self._arrived: deque[ClientEvent] = deque()
         """Connection events that are not handled yet."""
@@ -229,7 +228,7 @@ class CommThread:
         """Start the thread, which then owns the connection."""
         self._thread.start()
 
-    def contribute(self, delta: Taken | Quantised) -> None:
+    def contribute(self, delta: Taken) -> None:
         """Encode and offer a pending delta."""
         self._submit(partial(self._queue_contribution, delta))
 
@@ -362,13 +361,13 @@ class CommThread:
 
     # ---------------------------------------------------------------------------------------------------- contributing
 
-    def _queue_contribution(self, command: Taken | Quantised | ContributionId) -> None:
+    def _queue_contribution(self, command: Taken | ContributionId) -> None:
         self._contributing.append(command)
         self._contribute()
 
     def _contribute(self) -> None:
         while self._contributing:
-            if isinstance(command := self._contributing[0], Quantised) and not command.is_ready:
+            if not (isinstance(command := self._contributing[0], ContributionId) or command.is_ready):
                 return
             self._contributing.popleft()
             if isinstance(command, ContributionId):
@@ -376,13 +375,13 @@ class CommThread:
             else:
                 self._encode(command)
 
-    def _encode(self, command: Taken | Quantised) -> None:
+    def _encode(self, command: Taken) -> None:
         named = command.take.id
         self.costs.cancel("upload", named.fragment)
         begun = self._clock.now()
         self._work(self._check_model)  # may hash modified tensors
         try:
-            encoded = self._work(partial(self._make_payload, command))
+            encoded = self._work(partial(encode_delta, command, self._flat))
         except NonFiniteError as error:
             self.mailbox.post(PayloadFailed(named, f"{NOT_FINITE}: {error}", is_not_finite=True))
             return
@@ -409,12 +408,6 @@ class CommThread:
                 tokens=sent.tokens,
                 bytes=len(encoded.payload),
             )
-
-    def _make_payload(self, command: Taken | Quantised) -> Encoded | None:
-        try:
-            return encode_delta(command, self._flat)
-        finally:
-            self._deltas.release(command.take.id)
 
     def _offer(self, offer: Offer) -> None:
         named = offer.contribution.id

@@ -27,7 +27,8 @@ from isles.proto.errors import PayloadError
 from isles.proto.messages import AskVersion, BlobRef, NewVersion, Row, SyncChoices, VersionReply
 from isles.proto.observability.logs import Logger
 from isles.workers.learner.comm.global_parameters import parameters_digest, payload_bytes_max
-from isles.workers.learner.sync.delta_buffers import UPDATES_MAX, CachedVersion
+from isles.workers.learner.sync.deltas import CachedVersion
+from isles.workers.learner.sync.parameter_delta import UPDATES_MAX
 
 FETCHES_AHEAD: Final = 2
 """Blobs in flight or buffered per fragment. One is decoded while the next downloads, and memory use does not depend on

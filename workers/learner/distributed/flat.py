@@ -12,7 +12,7 @@ from isles.workers.learner.devices.host_memory import NEW_MEMORY, HostMemory
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.layout import Layout
 from isles.workers.learner.distributed.rank_model import RankModel
-from isles.workers.learner.tensors.flat import Bucket, FlatModel, FlatViews
+from isles.workers.learner.tensors.flat import Bucket, FlatModel
 from isles.workers.learner.tensors.slots import EXACT_DTYPES
 
 BUCKETS_MIN: Final = 4
@@ -65,9 +65,9 @@ class GroupFlatModel(FlatModel):
             wholes = self._wholes(bucket, values[bucket.values])
             self._calls.run(self._rank.swap_in, list(wholes), wholes=wholes)
 
-    def subtract(self, fragment: int, correction: FlatViews) -> None:
+    def subtract(self, fragment: int, correction: torch.Tensor) -> None:
         for bucket in self.buckets(fragment):
-            self._write(bucket, correction.values[bucket.values], is_correction=True)
+            self._write(bucket, correction[bucket.values], is_correction=True)
 
     def is_finite(self, fragment: int) -> bool:
         return all(self._calls.ask(self._rank.is_finite, self.names(fragment)))

@@ -7,6 +7,7 @@ from typing import Any, Final
 import torch
 
 from isles.proto.client.progress import StallTimer
+from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import (
     KEEP_LEDGER,
     ConfigError,
@@ -29,8 +30,7 @@ from isles.workers.learner.distributed.shard_files import for_this_rank, restore
 from isles.workers.learner.optimizers.inner import InnerOptimizers
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.sync.costs import Measure
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers
-from isles.workers.learner.sync.device_deltas import DeviceDeltas
+from isles.workers.learner.sync.deltas import Deltas
 from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,
@@ -73,13 +73,13 @@ class SyncExecutor:
         machine: SyncStateMachine,
         flat: FlatModel,
         tensors: ModelTensors,
-        parts: Parts | None,
+        parts: Parts,
         poll_stop: Callable[[], bool],
         log: Logger,
     ) -> None:
         """Set up the executor. Checkpoints keep the buffers, local parameters and averages of `tensors`.
 
-        Without `parts`, the host does all arithmetic. `poll_stop` ends waits.
+        `poll_stop` ends waits.
         """
         self._options = options
         self.machine = machine
@@ -91,9 +91,9 @@ class SyncExecutor:
         self._has_lost_broker = False
         self._clock = clock = options.clock
         self._log = log
-        self.deltas = DeltaBuffers(flat, machine.sync) if parts is None else DeviceDeltas(flat, machine.sync, parts)
-        self.timeline = timeline_of(flat.device if parts is None else parts.own.device, clock)
-        self._memory = HostMemory(is_pinned=parts is not None and has_streams(parts.own.device))
+        self.deltas = Deltas(flat, machine.sync, parts)
+        self.timeline = timeline_of(flat.device if parts.own.device == HOST else parts.own.device, clock)
+        self._memory = HostMemory(is_pinned=has_streams(parts.own.device))
         self.non_finite: NonFiniteWatch = NonFiniteWatch()
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
@@ -347,10 +347,10 @@ class SyncExecutor:
             self._wait(timer, "this worker to encode a payload")
             self.dispatch_events()
         self.machine.hold_contributions(is_held=bool(self._encoding))
-        self._memory.rewind()
-        deltas = {} if self._encoding else self.deltas.snapshots(self._memory)
-        if self._encoding or self.deltas.is_inconsistent:
+        if self._encoding:
             return None
+        self._memory.rewind()
+        deltas = self.deltas.snapshots(self._memory)
         self.check_model()
         self._check_local_parameters()  # the previous checkpoint has their only finite copy
         states = self.machine.checkpoint_states()

@@ -5,18 +5,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from isles.proto.codec.torch_codec import HOST
 from isles.proto.observability.logs import Logger
 from isles.proto.run.manifest import Manifest, Role
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.options import Options
-from isles.workers.learner.sync.part_deltas import PartDeltas, work_device
+from isles.workers.learner.sync.part_deltas import work_device
 from isles.workers.learner.sync.parts import Parts
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import NO_ROLES, ModelTensors, describe
 from isles.workers.learner.tensors.swap import WeightSwap
-from isles.workers.learner.tensors.windows import whole_parts
 
 Lead = Callable[[list[Any]], Any]
 """The leader's part of a collective call. It receives the arguments of all ranks."""
@@ -96,9 +94,7 @@ class ModelAccess:
 
     def bind(self, manifest: Manifest, machine: SyncStateMachine, log: Logger) -> SyncExecutor:
         """Return the executor for training."""
-        options, flat, parts = self._options, self.flatten(manifest), None
-        slots, self._swap = flat.slots(), flat.swap
-        if (device := work_device(slots, is_async=options.has_async_copies)) != HOST:
-            held = whole_parts(slot.place for slot in slots.values())
-            parts = Parts(PartDeltas(manifest, machine.sync, slots, held, device), flat)
+        options, flat = self._options, self.flatten(manifest)
+        self._swap = flat.swap
+        parts = Parts.alone(flat, machine.sync, work_device(flat.slots(), is_async=options.has_async_copies))
         return SyncExecutor(options, machine, flat, self._tensors, parts, self.poll_stop, log)

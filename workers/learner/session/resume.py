@@ -11,7 +11,7 @@ from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.join import Joiner
 from isles.workers.learner.session.progress import OwnProgress
 from isles.workers.learner.session.saved_state import SavedState
-from isles.workers.learner.sync.delta_buffers import CachedVersion
+from isles.workers.learner.sync.deltas import CachedVersion
 from isles.workers.learner.sync.events import Instruction, RolledBack, Welcomed, log_rolled_back
 from isles.workers.learner.sync.fragment_state import predates_rollback
 from isles.workers.learner.sync.state_machine import SyncStateMachine

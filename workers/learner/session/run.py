@@ -20,6 +20,7 @@ from isles.workers.learner.session.live_view import LiveView, pack_view, unpack_
 from isles.workers.learner.session.model_access import Lead, ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.ranks import GroupAccess
+from isles.workers.learner.session.round_check import BLOCKING_TEXT, find_round_fault
 from isles.workers.learner.session.saved_state import SavedState
 from isles.workers.learner.session.startup import lock_identity
 from isles.workers.learner.sync.decay import join_ranks
@@ -87,7 +88,18 @@ class RunSession(Session):
             self.access = GroupAccess(self._options, topology)
 
     def start(self) -> None:
-        self.call("start", lambda _: self._join())
+        self.call("start", self._start, self._find_round_fault)
+
+    def _find_round_fault(self) -> str:
+        return find_round_fault(self._options.model) if self._options.has_async_copies else ""
+
+    def _start(self, faults: list[str]) -> None:
+        """Join the run. If any rank's GPU has failed its trial round, the hosts compute the rounds."""
+        fault = next(filter(None, faults), "")
+        self._options.has_async_copies &= not fault
+        self._join()
+        if fault:
+            self.warn("device.blocking", BLOCKING_TEXT.format(fault))
 
     def _join(self) -> None:
         self._identity = lock_identity(self._options, self.access.poll_stop)

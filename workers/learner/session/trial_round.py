@@ -36,7 +36,7 @@ def time_round(tensors: ModelTensors, manifest: Manifest, sync: SyncSettings, cl
 
     slots = {name: slot for name, slot in flat.slots().items() if name in names}
     deltas = PartDeltas(manifest, sync, slots, whole_parts(flat.places(fragment)), device, has_room_for_all)
-    deltas.load(fragment, dict(zip(names, flat.views(fragment, flat.gather(fragment)).parts, strict=True)), None)
+    deltas.load(fragment, dict(zip(names, flat.views(fragment, flat.gather(fragment)), strict=True)), None)
     deltas.place()
     nothing, seconds = encode(sync.codec_down, torch.zeros(typical.num_values, dtype=torch.float32, device=HOST)), []
     for number in range(NUM_ROUNDS):

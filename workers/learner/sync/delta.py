@@ -11,8 +11,8 @@ U is all local work, including quantisation error, that is not in a received ver
 The anchor can therefore advance at any time, and theta follows at a step boundary. With "exact" accounting every rule
 counts all work exactly once; with "published" it behaves as in its paper.
 
-The vector type is generic: fp32 tensors in production, exact integers in tests. Nothing is modified in place here;
-`delta_buffers` has the in-place equivalents.
+The vector type is generic: fp32 tensors in production, exact integers in tests. Nothing is modified in place.
+`part_deltas` computes it for parameters, where they are.
 """
 
 from dataclasses import dataclass, replace

@@ -4,15 +4,15 @@
     from the device   a checksum of the anchor, and the still rows of each tensor;
                       for each window that the process owns: its quantised blocks and factors, or else its delta
 
-A window travels as levels if it has whole blocks and the codec packs them, except to a CPU.
-All of this runs on the host.
+A window travels as levels if it has whole blocks and the codec packs them. Its group of tensors takes one copy.
 """
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import batched, chain, starmap
-from typing import Final, NamedTuple
+from functools import reduce
+from itertools import batched
+from typing import Final
 
 import numpy as np
 import torch
@@ -24,15 +24,35 @@ from isles.proto.codec.frame import Buffer, Encoded, inspect
 from isles.proto.codec.registry import STEP_BLOCK_VALUES as BLOCK
 from isles.proto.codec.registry import StepCodec, packed_codec
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.codec.torch_factors import DeviceFactors, choose_rank
-from isles.proto.codec.torch_levels import Blocks, compress, decode_on_host, decompress, dequantise, quantise
+from isles.proto.codec.torch_factors import DeviceFactors
+from isles.proto.codec.torch_levels import Blocks, add_levels, compress, decompress, dequantise, quantise
+from isles.proto.codec.torch_products import Placement, Products
 from isles.workers.learner.devices.host_memory import ALIGNMENT_BYTES
-from isles.workers.learner.devices.pinned import Parcel
-from isles.workers.learner.sync.directions import matrices_of, sends_factors
+from isles.workers.learner.devices.pinned import Parcel, fetch
+from isles.workers.learner.sync.directions import sends_factors
+from isles.workers.learner.sync.stacks import batches_of
 from isles.workers.learner.tensors.windows import Piece, Window
 
 Spec = tuple[torch.dtype, tuple[int, ...]]
 CHECKSUM_MASK: Final = 0xFFFFFFFF
+
+
+class Group:
+    """Tensors without gaps in a vector of bytes, from index `start` on. Those of wider types must come first."""
+
+    def __init__(self, start: int, specs: Sequence[Spec]) -> None:
+        self._specs, self._sizes = specs, [math.prod(shape) * dtype.itemsize for dtype, shape in specs]
+        self.span = slice(start, start + sum(self._sizes))
+
+    def views(self, memory: Tensor, device: torch.device = HOST) -> list[Tensor]:
+        """Return the tensors in `memory`, or in a copy if `device` is another."""
+        parts = fetch(memory[self.span], device).split_with_sizes(self._sizes)
+        return [part.view(dtype).view(shape) for part, (dtype, shape) in zip(parts, self._specs, strict=True)]
+
+    def write(self, memory: Tensor, tensors: Sequence[Tensor], *, non_blocking: bool) -> None:
+        pairs = zip(tensors, self._specs, strict=True)
+        parts = [tensor.to(dtype).reshape(-1).view(torch.uint8) for tensor, (dtype, _) in pairs]
+        memory[self.span].copy_(torch.cat(parts) if len(parts) > 1 else parts[0], non_blocking=non_blocking)
 
 
 class Layout:
@@ -40,47 +60,29 @@ class Layout:
 
     def __init__(self, groups: Iterable[Sequence[Spec]]) -> None:
         self.size_bytes = 0
-        self._groups = [[self._add(*spec) for spec in group] for group in groups]
-
-    def _add(self, dtype: torch.dtype, shape: tuple[int, ...]) -> tuple[slice, torch.dtype, tuple[int, ...]]:
-        start, size = self.size_bytes, math.prod(shape) * dtype.itemsize
-        self.size_bytes += size + -size % ALIGNMENT_BYTES
-        return slice(start, start + size), dtype, shape
+        self.groups: list[Group] = []
+        for specs in groups:
+            self.groups.append(group := Group(self.size_bytes, specs))
+            self.size_bytes = group.span.stop + -group.span.stop % ALIGNMENT_BYTES
 
     def views(self, memory: Tensor) -> list[list[Tensor]]:
-        return [[memory[where].view(dtype).view(shape) for where, dtype, shape in group] for group in self._groups]
+        return [group.views(memory) for group in self.groups]
 
 
 def _levels(codec: StepCodec, window: Window) -> list[Spec]:
     return [(torch.float32, (len(window.blocks),)), (torch.uint8, (len(window.blocks), codec.block_bytes))]
 
 
-def _factors(rows: int, columns: int, rank: int) -> list[Spec]:
-    return [(torch.int8, (rows, rank)), (torch.int8, (rank, columns)), (torch.int8, (1,))]
-
-
-def _as_factors(tensors: Sequence[Tensor]) -> list[DeviceFactors]:
-    return [DeviceFactors(*three) for three in batched(tensors, len(DeviceFactors._fields), strict=True)]
-
-
 # -------------------------------------------------------------------------------------------------------- to the device
 
 
-class _Overlap(NamedTuple):
-    """The rows of a payload's factors that a window holds, and where their values lie in both."""
-
-    factors: Factors
-    in_product: slice
-    in_window: slice
-
-
-def _overlaps(all_factors: Sequence[Factors], window: Window) -> Iterator[_Overlap]:
+def _placements(all_factors: Sequence[Factors], window: Window) -> Iterator[Placement]:
+    """Yield the rows of a payload's factors that a window holds."""
     offset = 0
     for start, stop in window.spans:
         for one in overlapping(all_factors, start, stop):
             first, last = max(start, one.start), min(stop, one.stop)
-            in_window = slice(offset + first - start, offset + last - start)
-            yield _Overlap(one, slice(first - one.start, last - one.start), in_window)
+            yield Placement(one, first - one.start, slice(offset + first - start, offset + last - start))
         offset += stop - start
 
 
@@ -91,36 +93,42 @@ class Received:
     codec: StepCodec | None
     layout: Layout
     parcel: Parcel
-    overlaps: Sequence[Sequence[_Overlap]]
-    """For each window. The factors are not negated."""
+    windows: Sequence[Window]
+    products: Sequence[Products]
+    """For each window. They are not negated."""
 
-    def values(self, at: int, window: Window, group: Sequence[Tensor]) -> Tensor:
-        """Decode window number `at` on the device, given its group there."""
-        if self.codec is None or len(group) == 1:
-            return group[0]
-        values = dequantise(self.codec, *group[:2])[: window.size]
-        for overlap, factors in zip(self.overlaps[at], _as_factors(group[2:]), strict=True):
-            values[overlap.in_window].sub_(factors.product().view(-1)[overlap.in_product])
-        return values
+    def values(self, at: int, device: torch.device, base: Tensor | None = None) -> Tensor:
+        """Decode window number `at` on the device. With a `base`, add the values to it instead, and return it.
+
+        The levels are added first, and then the products. Replicas may have other windows, and must round alike.
+        """
+        window, group = self.windows[at], self.layout.groups[at].views(self.parcel.memory, device)
+        if self.codec is None or not window.spans:
+            return reduce(Tensor.add_, group if base is None else [base, *group])
+        scales, packed, integers = group
+        if base is None:
+            base = dequantise(self.codec, scales, packed)[: window.size]
+        else:
+            add_levels(self.codec, scales, packed, base)
+        self.products[at].subtract_from(base, integers)
+        return base
 
 
-def receive(
-    payload: Buffer, num_values: int, windows: Sequence[Window], allocate: Callable[[int], Parcel], *, is_for_host: bool
-) -> Received:
-    """Take these windows out of a fragment's payload. For the host, decode them all now. Raises PayloadError."""
+def receive(payload: Buffer, num_values: int, windows: Sequence[Window], allocate: Callable[[int], Parcel]) -> Received:
+    """Take these windows out of a fragment's payload, on the host. Raises PayloadError."""
     codec = packed_codec(inspect(payload).codec)
     all_factors, payload = read_factors(payload, num_values)
-    overlaps = [list(_overlaps(all_factors, window)) for window in windows]
+    products = [Products(_placements(all_factors, window)) for window in windows]
 
-    def specs(window: Window, held: Sequence[_Overlap]) -> list[Spec]:
-        if not codec or not window.spans or is_for_host:
-            return [(torch.float32, (window.size,))]
-        shapes = ((len(one.factors.left), *one.factors.right.shape[::-1]) for one in held)
-        return [*_levels(codec, window), *chain.from_iterable(starmap(_factors, shapes))]
+    def specs(window: Window, held: Products) -> list[Spec]:
+        if not codec or not window.spans:
+            has_products = any(any(overlapping(all_factors, *piece.span)) for piece in window.pieces)
+            return [(torch.float32, (window.size,))] * (1 + has_products)
+        return [*_levels(codec, window), (torch.int8, (held.num_integers,))]
 
-    layout = Layout(map(specs, windows, overlaps, strict=True))
-    received = Received(codec, layout, allocate(layout.size_bytes), overlaps)
-    groups = zip(windows, overlaps, layout.views(received.parcel.memory), strict=True)
+    layout = Layout(map(specs, windows, products, strict=True))
+    received = Received(codec, layout, allocate(layout.size_bytes), windows, products)
+    groups = zip(windows, products, layout.views(received.parcel.memory), strict=True)
     if codec is None:
         values = torch_codec.decode(payload, num_values=num_values).neg_()
         for window, _, (out,) in groups:
@@ -132,21 +140,21 @@ def receive(
     def decode(piece: Piece) -> Tensor:
         first, last = piece.span[0] // BLOCK, -(-piece.span[1] // BLOCK)
         values = dequantise(codec, torch.from_numpy(scales[first:last]), torch.from_numpy(packed[first:last]))
-        add_products(map(Factors.negated, all_factors), first * BLOCK, values.numpy())
         return piece.in_fragment(values, first * BLOCK)
 
+    def multiply(piece: Piece) -> Tensor:
+        first, last = piece.span
+        values = add_products(map(Factors.negated, all_factors), first, np.zeros(last - first, np.float32))
+        return piece.in_fragment(torch.from_numpy(values), first)
+
     for window, held, outs in groups:
-        if window.spans and is_for_host:
-            decode_on_host(codec, scales[window.blocks], packed[window.blocks], outs[0].numpy())
-            for factors, in_product, in_window in held:
-                add_products([factors.negated()], factors.start + in_product.start, outs[0].numpy()[in_window])
-        elif window.spans:
+        if window.spans:
             np.take(scales, window.blocks, out=outs[0].numpy(), mode="clip")  # this mode needs no temporary
             np.take(packed, window.blocks, axis=0, out=outs[1].numpy(), mode="clip")
-            for out, value in zip(outs[2:], chain.from_iterable(one.factors[1:] for one in held), strict=True):
-                out.numpy()[:] = value
+            held.pack(outs[2])
         else:
-            _fill(window, outs[0], decode)
+            for out, values_of in zip(outs, (decode, multiply), strict=False):
+                _fill(window, out, values_of)
     return received
 
 
@@ -168,8 +176,8 @@ def contribution_layout(codec_name: str, num_tensors: int, windows: Sequence[Win
     for window in windows:
         levels = _levels(codec, window) if codec and window.spans else None
         groups.append([levels[0], *levels] if levels else [(dtype, (window.size,))])
-        for matrix in matrices_of(window) if sends_factors(codec_name) else ():
-            groups[-1] += _factors(*matrix.shape, choose_rank(*matrix.shape))
+        for batch in batches_of(window) if sends_factors(codec_name) else ():
+            groups[-1] += [(torch.int8, batch.padding.shape), (torch.int8, (batch.padding.num_matrices,))]
     return Layout(groups)
 
 
@@ -203,14 +211,17 @@ class Assembly:
             return torch_codec.encode_with_stats(self._codec_name, self._deltas()[: self._num_values])
         count = codec.num_blocks(self._num_values)
         arrays = (*np.empty((2, count), np.float32), np.empty((count, codec.block_bytes), np.uint8))
-        is_loose, all_factors = np.ones(count, np.bool_), []
+        is_loose, all_factors = np.ones(count, np.bool_), list[Factors]()
         for window, group in self._groups:
             if window.spans:
                 is_loose[window.blocks] = False
                 for array, part in zip(arrays, group, strict=False):
                     array[window.blocks] = part.numpy()
-                pairs = zip(_as_factors(group[len(arrays) :]), matrices_of(window), strict=False)
-                all_factors += [factors.on_host(matrix.piece.span[0]) for factors, matrix in pairs]
+                for factors, batch in zip(
+                    batched(group[len(arrays) :], 2, strict=True), batches_of(window), strict=False
+                ):
+                    starts = [matrix.piece.span[0] for matrix in batch.matrices]
+                    all_factors += DeviceFactors(*factors).on_host(batch.shapes, starts)
         if is_loose.any():
             values = torch.from_numpy(self._deltas().numpy().reshape(-1, BLOCK)[is_loose]).view(-1)
             padding = -self._num_values % BLOCK if is_loose[-1] else 0

@@ -7,10 +7,11 @@ Both only queue work on the training stream, between two steps, so each sees who
 Under rebase, the parameters move without the anchor. Replicas therefore need none, and stay equal bit for bit.
 
 A GPU with ample room holds the anchor and the residuals. Otherwise they are in pinned host memory, and the work that
-needs the anchor runs on a side stream, from a snapshot of the parameters. A CPU leaves the coding to the other thread.
+needs the anchor runs on a side stream, from a snapshot of the parameters. A CPU leaves quantising to the other thread.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import operator
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -23,7 +24,7 @@ from torch import Tensor
 from isles.proto.codec.dispatch import uses_kernels
 from isles.proto.codec.frame import Buffer
 from isles.proto.codec.registry import packed_codec
-from isles.proto.codec.torch_codec import HOST
+from isles.proto.codec.torch_codec import HOST, empty_vector
 from isles.proto.codec.torch_levels import quantise
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import SyncSettings
@@ -34,7 +35,7 @@ from isles.workers.learner.devices.pinned import Parcel, ParcelPool, fetch, has_
 from isles.workers.learner.devices.side_stream import SideStream
 from isles.workers.learner.devices.uploads import upload
 from isles.workers.learner.sync.delta import PendingDelta
-from isles.workers.learner.sync.parcels import Received, contribution_layout, receive
+from isles.workers.learner.sync.parcels import Group, Received, contribution_layout, receive
 from isles.workers.learner.sync.window_state import WindowState
 from isles.workers.learner.tensors.dtensors import Part
 from isles.workers.learner.tensors.slots import TensorSlot
@@ -45,8 +46,6 @@ Tensors = Mapping[str, Tensor]
 
 PARCEL_FRAGMENTS: Final = 4
 """Pinned memory for parcels, in float32 copies of the largest fragment. That is room for some 20 payloads."""
-DECODED_MAX: Final = 2
-"""Payloads that a CPU decodes ahead of a step boundary: those of one round. Further ones wait as levels."""
 SNAPSHOT_WINDOWS: Final = 4
 """Most windows that wait for the side stream: a fragment of the usual size. A larger one holds training up."""
 
@@ -86,6 +85,7 @@ class PartDeltas:
         self.device = device
         self.is_on_device = not has_streams(device)
         """Whether the anchor is where the arithmetic is."""
+        self.is_closed = False
         self._fragments = manifest.fragments[: manifest.num_parameter_fragments]
         self._has_room = has_room
         self._rule = PendingDelta.under(sync, torch.empty(0))
@@ -115,10 +115,7 @@ class PartDeltas:
         """Keep this process's share of a payload for `follow`. Raises PayloadError."""
         windows = [state.window for state in self._states[fragment]]
         num_values = self._fragments[fragment].num_values
-        is_for_host = self.device == HOST and sum(map(len, self._received)) < DECODED_MAX
-        self._received[fragment][number] = receive(
-            payload, num_values, windows, self._pool.reuse, is_for_host=is_for_host
-        )
+        self._received[fragment][number] = receive(payload, num_values, windows, self._pool.reuse)
 
     def owned(self, fragment: int) -> list[Window]:
         return [state.window for state in self._states[fragment] if state.window.is_owned]
@@ -144,41 +141,36 @@ class PartDeltas:
         """Queue this process's share of contribution `number`. `shares` are what the decay took of each tensor."""
         if not (states := [state for state in self._states[fragment] if state.window.is_owned]):
             return
-        num_tensors, side = len(self._fragments[fragment].tensor_names), self._side
-        layout = contribution_layout(codec_name, num_tensors, self.owned(fragment))
-        parcel = self._pool.take(layout.size_bytes)
-        (header,), *groups = layout.views(parcel.memory)
+        layout, side = contribution_layout(codec_name, len(shares), self.owned(fragment)), self._side
+        parcel, (header, *groups) = self._pool.take(layout.size_bytes), layout.groups
+        run = self._deferred.setdefault(number, []).append if self.device == HOST else operator.call
         with side.running() if side else nullcontext():
-            totals = torch.zeros(num_tensors + 1, dtype=torch.int32, device=self.device)
+            totals = torch.zeros(len(shares) + 1, dtype=torch.int32, device=self.device)
             taken = upload(torch.tensor(shares, dtype=torch.float32, device=HOST), self.device) if any(shares) else None
-        for state, outs in zip(states, groups, strict=True):
+        for state, group in zip(states, groups, strict=True):
             state.directions.observe(codec_name, shares)
             with side.buffer() if side else nullcontext() as buffer:
-                theta = state.read(buffer)
+                values = state.read(buffer)
                 with side.running() if side else nullcontext():
-                    write = partial(_write, state, codec_name, self._delta(state, theta, taken, totals), outs)
-                    if self.device == HOST:
-                        self._deferred.setdefault(number, []).append(partial(write, non_blocking=False))
-                    else:
-                        write(non_blocking=parcel.is_pinned)
-                    del write  # and with it the delta
+                    thetas = [] if taken is None else state.still_rows.sample(values)
+                    self._make_delta(state, values, totals[-1])
+                    if taken is not None:
+                        run(partial(state.still_rows.count, thetas, values, taken, totals))
+                    run(partial(_write, state, codec_name, values, group, parcel))
+                    del values, thetas  # before the next window is read
         with side.running() if side else nullcontext():
-            header.copy_(totals, non_blocking=parcel.is_pinned)
+            run(partial(header.write, parcel.memory, [totals], non_blocking=parcel.is_pinned))
             parcel.seal(self.device)
         self._submitted[number] = parcel
 
-    def _delta(self, state: WindowState, theta: Tensor, shares: Tensor | None, totals: Tensor) -> Tensor:
-        """Return `PendingDelta.contribution` in place of `theta`. Add to the header of `contribution_layout`."""
+    def _make_delta(self, state: WindowState, theta: Tensor, checksum: Tensor) -> None:
+        """Turn `theta` into `PendingDelta.contribution`, and add the anchor's bits to `checksum`."""
         assert state.anchor is not None
         anchor = fetch(state.anchor, self.device)
-        totals[-1].add_(anchor.view(torch.int32).sum(dtype=torch.int32))
-        samples = [] if shares is None else state.sample(theta)
-        delta = torch.sub(anchor, theta, out=theta)
+        checksum.add_(anchor.view(torch.int32).sum(dtype=torch.int32))
+        torch.sub(anchor, theta, out=theta)
         if state.residual is not None:
-            delta += fetch(state.residual, self.device)
-        if shares is not None:
-            state.count_still(samples, delta, shares, totals)
-        return delta
+            theta += fetch(state.residual, self.device)
 
     @_in_place
     def follow(self, fragment: int, updates: Sequence[int], own: int | None, is_own: bool) -> None:
@@ -186,39 +178,37 @@ class PartDeltas:
         terms = [self._received[fragment].pop(number) for number in (*updates, *([] if own is None else [own]))]
         for term in terms:
             term.parcel = self._pool.pin(term.parcel)
-        groups = [term.layout.views(term.parcel.memory) for term in terms]
         states = self._states[fragment]
         side = self._side if self._rule.is_rebased(is_own=is_own) else None
-
-        def decoded(at: int, count: int) -> Iterator[Tensor]:
-            for term, group in zip(terms[:count], groups, strict=False):
-                yield term.values(at, states[at].window, [fetch(one, self.device) for one in group[at]])
 
         if self._side is not None and (side is None or any(one.residual is not None for one in states)):
             self._side.join()
         for at, state in enumerate(states):
             anchor = None if side or state.anchor is None else fetch(state.anchor, self.device)
-            self._follow_window(state, anchor, decoded(at, len(terms)), len(updates), is_own=is_own)
+            residual = None if state.residual is None else fetch(state.residual, self.device)
+            for term in terms[: len(updates)]:
+                negated = term.values(at, self.device)
+                if anchor is not None:
+                    anchor -= negated
+                residual = negated if residual is None else negated.add_(residual)
+            if own is not None:
+                residual = terms[-1].values(at, self.device, residual)
+            self._follow_window(state, anchor, residual, is_own=is_own)
         with side.running() if side else nullcontext():
             for at, state in enumerate(states if side and updates else ()):
                 if state.anchor is not None:
                     anchor = fetch(state.anchor, self.device)
-                    for negated in decoded(at, len(updates)):
-                        anchor -= negated
+                    for term in terms[: len(updates)]:
+                        anchor -= term.values(at, self.device)
                     store(state.anchor, anchor)
             for term in terms:
                 term.parcel.seal(self.device)
                 self._pool.put_back(term.parcel)
 
     def _follow_window(
-        self, state: WindowState, anchor: Tensor | None, terms: Iterator[Tensor], num_updates: int, *, is_own: bool
+        self, state: WindowState, anchor: Tensor | None, residual: Tensor | None, *, is_own: bool
     ) -> None:
-        """Follow with the negated `terms`, of which the first are updates. Advance the `anchor` if it is given."""
-        residual = None if state.residual is None else fetch(state.residual, self.device)
-        for at, negated in enumerate(terms):
-            if anchor is not None and at < num_updates:
-                anchor -= negated
-            residual = negated if residual is None else negated.add_(residual)
+        """Follow with the new `residual`, and keep the new `anchor` if it is given."""
         with state.directions.following():
             if not self._rule.is_rebased(is_own=is_own):
                 assert anchor is not None
@@ -274,7 +264,7 @@ class PartDeltas:
         self._join()
         self.is_on_device, self._side = is_on_device, None
         self._pinned = None if is_on_device else self._slabs
-        room.release_cache(self.device)  # a vector in a cached block would keep the next step from using that whole
+        room.release_cache(self.device)  # a vector within a cached block would keep the next step from using it whole
         for state in states:
             state.anchor, state.residual_memory = None if state.anchor is None else self._keep(state.anchor), None
             self._keep_residual(state, state.residual)
@@ -288,7 +278,7 @@ class PartDeltas:
 
     def close(self) -> None:
         """Free the anchors and residuals. Idempotent."""
-        self._side = None
+        self.is_closed, self._side = True, None
         for state in (state for states in self._states for state in states):
             state.anchor = state.residual = state.residual_memory = None
 
@@ -313,19 +303,18 @@ class PartDeltas:
         elif self._pinned is not None:
             old = self._pinned.empty(values.shape, torch.float32)
         else:
-            old = torch.empty(values.shape, dtype=torch.float32, device=self.device if self.is_on_device else HOST)
+            old = empty_vector(values.numel(), self.device if self.is_on_device else HOST).view(values.shape)
         store(old, values)
         return old
 
 
-def _write(state: WindowState, codec_name: str, delta: Tensor, outs: Sequence[Tensor], *, non_blocking: bool) -> None:
+def _write(state: WindowState, codec_name: str, delta: Tensor, group: Group, parcel: Parcel) -> None:
     """Fill a window's group of `contribution_layout`."""
     results = [delta]
     if (codec := packed_codec(codec_name)) and state.window.spans:
         factors, coarseness = state.directions.separate(codec_name, delta)
         results = [*quantise(codec, delta, coarseness), *chain.from_iterable(factors)]
-    for out, result in zip(outs, results, strict=True):
-        out.copy_(result.to(out.dtype), non_blocking=non_blocking)
+    group.write(parcel.memory, results, non_blocking=parcel.is_pinned)
 
 
 def _joined(window: Window, tensors: Tensors) -> Tensor:

@@ -1,20 +1,24 @@
 """The processes that hold a learner's parameters, and a contribution that they are quantising."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from isles.proto.codec.frame import Buffer, Encoded
 from isles.proto.codec.parallel import run_spans
 from isles.proto.errors import PayloadError
+from isles.proto.run.record import SyncSettings
+from isles.workers.learner.devices import room
 from isles.workers.learner.sync.decay import Decay
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.sync.parcels import CHECKSUM_MASK, Assembly, Share
 from isles.workers.learner.sync.part_deltas import PartDeltas, Tensors
 from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.windows import whole_parts
 
 
 class Parts:
@@ -23,6 +27,15 @@ class Parts:
     def __init__(self, own: PartDeltas, flat: FlatModel) -> None:
         self.own = own
         self._flat = flat
+
+    @classmethod
+    def alone(
+        cls, flat: FlatModel, sync: SyncSettings, device: torch.device, has_room: Callable[..., bool] = room.has_room
+    ) -> Parts:
+        """Create them for a model that this process holds whole. See `PartDeltas`."""
+        slots = flat.slots()
+        held = whole_parts(slot.place for slot in slots.values())
+        return cls(PartDeltas(flat.manifest, sync, slots, held, device, has_room), flat)
 
     def receive(self, fragment: int, number: int, payload: Buffer) -> None:
         """For the codec thread."""
@@ -62,7 +75,7 @@ class Parts:
 
     def _named(self, fragment: int, vector: Tensor) -> Tensors:
         names = [place.name for place in self._flat.places(fragment)]
-        return dict(zip(names, self._flat.views(fragment, vector).parts, strict=True))
+        return dict(zip(names, self._flat.views(fragment, vector), strict=True))
 
 
 @dataclass(frozen=True, slots=True)

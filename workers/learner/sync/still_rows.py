@@ -1,63 +1,81 @@
-"""Check the counted weight decay against the delta that is about to be sent. Pure."""
+"""Check the counted weight decay against the delta that is about to be sent. Nothing here waits for a device.
+
+A tensor with a still row or column reports no decay, since the outer would enlarge it. The script may have restored it.
+"""
 
 import math
-from collections.abc import Sequence
-from typing import Any, Final
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
-import numpy as np
+import torch
+from torch import Tensor
 
-from isles.proto.codec.chunks import Vector, spans
-from isles.proto.run.manifest import Manifest, TensorSlice
-from isles.workers.learner.sync.decay import Decay
+from isles.workers.learner.tensors.dtensors import box_shape
+from isles.workers.learner.tensors.windows import Window
 
 ROW_VALUES: Final = 16
 """Values by which a row is judged. So many do not all stay in place by chance."""
 STILL_SHARE: Final = 0.25
 """A row that has only shrunk, by less than this share of its decay, is still: it may be restored after each report."""
-CHUNK_ROWS: Final = 1 << 14
-"""Rows judged at a time, to bound the memory."""
 ROUNDING: Final = 2.0**-22
 """How far a weight may differ from a version's value, relatively, without having moved."""
 
 
-def confirm_decay(
-    decay: Decay, manifest: Manifest, fragment: int, theta: Vector, anchor: Vector, residual: Vector | None
-) -> Decay:
-    """Return the decay that the delta `anchor - theta + residual` bears out.
+class _View(NamedTuple):
+    """The first values of a piece's rows or columns, in its window's vector."""
 
-    A tensor with a still row or column gets none, since the outer would enlarge it. The script may have restored it.
-    """
-    if not any(decay):
-        return decay
-    vectors = [theta, anchor] if residual is None else [theta, anchor, residual]
-    return tuple(
-        amount if amount and not _has_still_part(one, -math.expm1(-amount), vectors) else 0.0
-        for amount, one in zip(decay, manifest.slices(fragment), strict=False)
-    )
+    number: int
+    """The tensor's position in its fragment."""
+    size: tuple[int, int]
+    """The values of each, and their number. Sums over the short first dimension are faster than over the last."""
+    strides: tuple[int, int]
+    start: int
 
 
-def _has_still_part(tensor: TensorSlice, share: float, vectors: Sequence[Vector]) -> bool:
-    width = max(1, math.prod(tensor.shape[1:]))  # each value of a vector is a row
-    tables = [vector[tensor.start : tensor.stop].reshape(-1, width) for vector in vectors]
-    views = [tables, [table.T for table in tables]] if len(tables[0]) >= ROW_VALUES else [tables]
-    return any(_has_still_row([table[:, :ROW_VALUES] for table in view], share) for view in views)
+class StillRows:
+    """Finds the still rows and columns of the pieces in a window. Those of one length are judged together."""
+
+    def __init__(self, window: Window, device: torch.device) -> None:
+        by_length = defaultdict[int, list[_View]](list)
+        for view in _views(window) if window.is_owned else ():
+            by_length[view.size[0]].append(view)
+        self._groups = list(by_length.values())
+        self._tables = [
+            torch.tensor([(view.number, view.size[1]) for view in views], device=device).T.contiguous().unbind()
+            for views in self._groups
+        ]
+
+    def sample(self, vector: Tensor) -> list[Tensor]:
+        """Return copies of the values by which rows and columns are judged."""
+        first = int(vector.storage_offset())
+        return [
+            torch.cat([vector.as_strided(view.size, view.strides, first + view.start) for view in views], 1)
+            for views in self._groups
+        ]
+
+    def count(self, thetas: Sequence[Tensor], delta: Tensor, shares: Tensor, counts: Tensor) -> None:
+        """Add each tensor's still rows and columns to `counts`, given a `sample` of the parameters.
+
+        `shares` are what the decay took of each tensor.
+        """
+        for (tensors, sizes), theta, moved in zip(self._tables, thetas, self.sample(delta), strict=True):
+            numbers = torch.repeat_interleave(tensors, sizes, output_size=theta.shape[1])
+            if len(theta) == ROW_VALUES:
+                shrinking = (moved * theta).sum(0).div_(theta.square().sum(0)).clamp_min_(0)
+                moved.addcmul_(shrinking.clamp_max_((STILL_SHARE * shares)[numbers]), theta, value=-1)
+            is_still = _peaks(moved) < _peaks(theta).mul_(ROUNDING)
+            counts.index_add_(0, numbers, is_still.to(counts.dtype))
 
 
-def _has_still_row(tables: Sequence[Vector], share: float) -> bool:
-    for first, last in spans(len(tables[0]), CHUNK_ROWS):
-        theta, *before = (table[first:last] for table in tables)
-        with np.errstate(all="ignore"):  # the codec reports non-finite values
-            if still_rows(np, theta, sum(before) - theta, share).any():
-                return True
-    return False
+def _peaks(rows: Tensor) -> Tensor:
+    return rows.abs_().amax(0)
 
 
-def still_rows(library: Any, theta: Any, moved: Any, shares: Any) -> Any:
-    """Return which rows are still, given their first values and their delta, both [rows, at most ROW_VALUES].
-
-    They are arrays of `library`, numpy or torch. `shares` is the share that the decay took, of all rows or of each.
-    """
-    if theta.shape[1] == ROW_VALUES:
-        shrinking = (moved * theta).sum(1) / (theta * theta).sum(1)
-        moved = moved - library.minimum(shrinking.clip(0, None), STILL_SHARE * shares)[:, None] * theta
-    return library.amax(abs(moved), 1) < ROUNDING * library.amax(abs(theta), 1)
+def _views(window: Window) -> Iterator[_View]:
+    for piece, start in zip(window.pieces, window.starts, strict=True):
+        if piece.box[1:] == piece.held[1:]:  # otherwise it is part of a row
+            num_rows, width = math.prod(box_shape(piece.box[:1])), math.prod(box_shape(piece.box[1:]))
+            yield _View(piece.number, (min(width, ROW_VALUES), num_rows), (1, width), start)
+            if num_rows >= ROW_VALUES:
+                yield _View(piece.number, (ROW_VALUES, width), (width, 1), start)

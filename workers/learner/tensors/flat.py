@@ -28,15 +28,6 @@ class Bucket(NamedTuple):
     """Their range in the fragment's vector."""
 
 
-class FlatViews(NamedTuple):
-    """A fragment's vector, and its views by tensor."""
-
-    values: torch.Tensor
-    """[num_values] float32 on the host."""
-    parts: tuple[torch.Tensor, ...]
-    """In manifest order, each in the shape of its tensor."""
-
-
 class FlatModel:
     """The fragments of a model as flat float32 vectors on the host, in the manifest's order.
 
@@ -118,11 +109,11 @@ class FlatModel:
         read_exact(operands(self._parts(bucket, joined), is_writing=False))
         return out if joined is out else out.copy_(joined)
 
-    def views(self, fragment: int, vector: torch.Tensor) -> FlatViews:
+    def views(self, fragment: int, vector: torch.Tensor) -> list[torch.Tensor]:
         """Split the start of `vector`, float32 on the host, into the fragment's tensor shapes. Thread-safe."""
         values, places = vector[: self.num_values[fragment]], self._places[fragment]
         split = torch.split(values, [place.stop - place.start for place in places])
-        return FlatViews(values, tuple(part.view(place.shape) for part, place in zip(split, places, strict=True)))
+        return [part.view(place.shape) for part, place in zip(split, places, strict=True)]
 
     def scatter(self, fragment: int, values: torch.Tensor) -> None:
         """Set a fragment's exact values from `values`, [num_values] float32."""
@@ -139,9 +130,9 @@ class FlatModel:
         self.swap.put(self._parts(self._whole(fragment), values))
 
     @torch.no_grad()
-    def subtract(self, fragment: int, correction: FlatViews) -> None:
-        """Subtract `correction` from a fragment's exact values."""
-        subtract_exact(operands(list(zip(self._slots[fragment], correction.parts, strict=True)), is_writing=True))
+    def subtract(self, fragment: int, correction: torch.Tensor) -> None:
+        """Subtract `correction`, [num_values] float32, from a fragment's exact values."""
+        subtract_exact(operands(self._parts(self._whole(fragment), correction), is_writing=True))
 
     @torch.no_grad()
     def is_finite(self, fragment: int) -> bool:

@@ -106,13 +106,6 @@ def stripe_parts(places: Iterable[TensorSlice], parts: Mapping[str, Part]) -> di
     return found
 
 
-def whole_window(places: Sequence[TensorSlice]) -> Window:
-    """Return one window of a whole fragment, however large it is."""
-    boxes = [whole_box(place.shape) for place in places]
-    pieces = tuple(Piece(number, place, boxes[number], boxes[number]) for number, place in enumerate(places))
-    return Window(pieces, is_owned=True, spans=((0, places[-1].stop),))
-
-
 def find_windows(places: Sequence[TensorSlice], parts: Mapping[str, Part]) -> list[Window]:
     """Return the windows of a process that holds these `parts` of the fragment with the tensors `places`."""
     windows: list[Window] = []

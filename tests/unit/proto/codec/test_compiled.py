@@ -2,9 +2,10 @@
 
 import numpy as np
 import pytest
+import torch
 import zstandard
 
-from isles.proto.codec import dispatch, frame, numpy_codec, parallel
+from isles.proto.codec import dispatch, frame, numpy_codec, parallel, torch_levels
 from isles.proto.codec.registry import codec_named, step_codec
 from isles.proto.errors import PayloadError
 from tests.support.kernels import KINDS, compiled, draw, outcome
@@ -46,19 +47,6 @@ def test_every_kind_and_size_of_input(kind):
             assert_equal_to_numpy(name, draw(kind, size))
 
 
-@pytest.mark.parametrize("name", ["step1", "step1.5", "step2", "fp32"])
-def test_a_contribution_is_anchor_minus_parameters_plus_residual(name):
-    size = parallel.TASK_VALUES + 1000 if name == "step1.5" else SIZE
-    theta, anchor, residual = draw("gaussian", 3 * size).reshape(3, -1)
-    for carried, delta in ((None, anchor - theta), (residual, anchor - theta + residual)):
-        sent = dispatch.encode_contribution(name, theta.copy(), anchor, carried).payload
-        assert (
-            frame.unpack(sent, num_values=size)[1] == frame.unpack(numpy_codec.encode(name, delta), num_values=size)[1]
-        )
-    with pytest.raises(ValueError, match="must have"):
-        dispatch.encode_contribution(name, theta, anchor[1:])
-
-
 def test_every_packed_step():
     for hundredths in range(50, 160):
         assert_equal_to_numpy(step_codec(hundredths).name, draw("ties", 9000, hundredths))
@@ -76,13 +64,13 @@ def test_summation_order_matches_at_rounding_borders(magnitude):
 
 def test_no_byte_depends_on_the_number_of_cores(monkeypatch):
     values, found = draw("gaussian", 5 * parallel.TASK_VALUES + 5), set()
-    update, buffer = numpy_codec.encode("step1.5", values), np.zeros_like(values)
+    update, codec = numpy_codec.encode("step1.5", values), step_codec(150)
     state = values[: parallel.TASK_VALUES + 5]
     for cores in (1, 2, 7):
-        for module in (parallel, dispatch):
+        for module in (parallel, torch_levels):
             monkeypatch.setattr(module, "available_cores", lambda cores=cores: cores)
         assert dispatch.encode("step1.5", values) == update
-        sent = dispatch.encode_contribution("step1.5", buffer.copy(), values)
+        sent = torch_levels.compress(codec, values.size, torch_levels.quantise(codec, torch.tensor(values)))
         found.add((sent.payload, dispatch.encode_state(state), parallel.vector_digest(values)))
     [(contribution, checkpoint, _)] = found
     assert frame.unpack(contribution, num_values=values.size)[1] == frame.unpack(update, num_values=values.size)[1]

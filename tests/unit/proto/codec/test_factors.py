@@ -9,7 +9,8 @@ import torch
 from isles.proto.codec import add_decoded, decode, encode, encode_with_stats, inspect, numpy_codec
 from isles.proto.codec.factors import Factors, with_factors
 from isles.proto.codec.frame import pack_section
-from isles.proto.codec.torch_factors import DeviceFactors, choose_rank, find_factors
+from isles.proto.codec.torch_factors import DeviceFactors, FactorSearch, choose_rank
+from isles.proto.codec.torch_products import Placement, Products
 from isles.proto.errors import PayloadError
 from support.kernels import compiled, draw, with_random_factors
 
@@ -30,8 +31,16 @@ def table(rows=1024, columns=64):
 
 
 def factors_of(matrix, device, is_wanted=True):
-    found = find_factors(matrix.to(device), torch.tensor(is_wanted, device=device))
-    return DeviceFactors(*(one.cpu() for one in found)), found.product().cpu()
+    """Return its factors, and their product as the device computes it."""
+    shapes, rest = [(1, *matrix.shape)], matrix.to(device, copy=True)[None]
+    found, _ = FactorSearch(shapes, rest.device).separate([rest], torch.tensor([is_wanted], device=device))
+    (factors,) = DeviceFactors(*(one.cpu() for one in found)).on_host(shapes, [0])
+    products, negated = Products([Placement(factors, 0, slice(None))]), torch.zeros(matrix.numel(), device=device)
+    products.pack(integers := torch.empty(products.num_integers, dtype=torch.int8))
+    products.subtract_from(negated, integers.to(device))
+    product = -negated.view(matrix.shape).cpu()
+    torch.testing.assert_close(rest[0].cpu(), matrix - product, rtol=1e-6, atol=0, equal_nan=True)
+    return factors, product
 
 
 def section(*entries, integers=None):
@@ -59,9 +68,15 @@ def test_the_factors_take_a_dominant_direction_at_any_scale(shape, scale, device
     factors, product = factors_of(matrix * scale, device)
     assert (matrix - product / scale).square().mean() < 1.15  # of 10, and the rest has 1
     zeros = encode_with_stats("step1.5", np.zeros(matrix.numel(), np.float32))
-    payload = with_factors(zeros, [factors.on_host(0)]).payload
+    payload = with_factors(zeros, [factors]).payload
     np.testing.assert_array_equal(decode(payload, num_values=matrix.numel()), product.flatten())
     assert 8 * len(payload) / matrix.numel() < 0.25
+
+
+@pytest.mark.parametrize("rank", [1, 2])
+def test_a_matrix_with_fewer_directions_than_its_factors_is_taken_whole(rank, device):
+    matrix = table(300, 200)[:, :rank] @ table(300, 200)[:rank]
+    assert (matrix - factors_of(matrix, device)[1]).norm() < 0.2 * matrix.norm()
 
 
 def test_rows_and_columns_of_zeros_stay_zero(device):
@@ -80,13 +95,13 @@ def test_a_matrix_that_is_extreme_or_unwanted_is_left_to_the_levels(scale, devic
 
 def test_autocast_does_not_round_the_product(device):
     with torch.autocast(device, torch.bfloat16):
-        (left, right, exponent), product = factors_of(table(), device)
-    assert torch.equal(product, (left.double() @ right.double() * 2.0 ** int(exponent)).float())
+        (_, left, right, exponent), product = factors_of(table(), device)
+    assert torch.equal(product, torch.from_numpy(left @ (right * 2.0**exponent)).float())
 
 
 def test_small_and_thin_matrices_get_none():
-    shapes = [(63, 64), (4096, 8), (5000, 1), (64, 64), (4096, 64), (50_304, 768)]
-    assert [choose_rank(*shape) for shape in shapes] == [0, 0, 0, 2, 4, 16]
+    shapes = [(63, 64), (4096, 8), (5000, 1), (16, 14_336), (100_000, 16), (64, 64), (4096, 64), (50_304, 768)]
+    assert [choose_rank(*shape) for shape in shapes] == [0, 0, 0, 0, 1, 2, 4, 16]
 
 
 @pytest.mark.long

@@ -26,11 +26,10 @@ from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.thread import CommThread
-from isles.workers.learner.sync.delta import PendingDelta
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
+from support.rounds import host_deltas
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")
@@ -100,9 +99,9 @@ class Harness:
         model = nn.Linear(40, 5)
         tensors = describe(model)
         self.flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 2))
-        self.deltas = DeltaBuffers(self.flat, sync)
+        self.deltas = host_deltas(self.flat, sync)
         for fragment, count in enumerate(self.flat.num_values):
-            self.deltas.open(fragment, torch.zeros(count), version=3, own=ID)
+            self.deltas.restore(fragment, torch.zeros(count), None, version=3, own=ID)
         self.comm_thread = CommThread(
             self.connection,
             sync,
@@ -144,8 +143,8 @@ class Harness:
 
     def encode(self, theta: torch.Tensor, fragment: int = 0, tokens: int = 30, number: int = 1) -> None:
         instruction = SubmitDelta(fragment, ID._replace(fragment=fragment, number=number), 3, tokens, 3, 1.5, {4: 9})
-        delta = PendingDelta(torch.zeros(self.flat.num_values[fragment]))
-        self.submit(CommThread.contribute, Taken(instruction, self.comm_thread.codec_of(fragment), delta, theta))
+        self.flat.scatter(fragment, theta)
+        self.submit(CommThread.contribute, self.deltas.take(instruction, self.comm_thread.codec_of(fragment)))
 
 
 @pytest.fixture

@@ -58,6 +58,7 @@ from isles.workers.learner.sync.events import (
     SyncRequested,
     VersionArrived,
 )
+from support.rounds import unmerged_after_following
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")
@@ -239,16 +240,15 @@ def deliver_own_version(harness: Any, meanwhile: Callable[[], None] = lambda: No
     harness.answer(ask, VersionReply(head=head, updates=(blob,), row=row))
     harness.comm_thread._handle(Fetched(blob, bytearray(update)))
     assert harness.comm_thread.mailbox.take() == [VersionArrived(0, 4, row)]
-    delta = harness.deltas.snapshots()[0]
-    assert torch.equal(delta.anchor, values)
-    found: torch.Tensor = delta.contribution(torch.zeros_like(values))
-    return found
+    assert torch.equal(harness.deltas.held[0].values, values)
+    return unmerged_after_following(harness)
 
 
 def test_merged_contribution_is_subtracted_from_the_delta(make_harness: Any) -> None:
     count = make_harness().flat.num_values[0]
     payload = encode("int8", torch.linspace(0.5, 1.0, count))
-    assert torch.equal(deliver_own_version(make_harness(payloads={ID: payload})), -decode(payload, num_values=count))
+    found = deliver_own_version(make_harness(payloads={ID: payload}))
+    torch.testing.assert_close(found, -decode(payload, num_values=count))
 
 
 def test_contribution_dropped_during_a_build_is_not_subtracted(make_harness: Any) -> None:
@@ -281,8 +281,7 @@ def test_a_pushed_version_is_applied_without_any_request(make_harness):
     assert (harness.connection.asked, harness.connection.fetched) == ([], [])
     assert harness.comm_thread.mailbox.take() == [VersionArrived(0, 4, MERGED, 0, 24, is_whitened=True)]
     assert harness.comm_thread.decay_lengthening == 3.0
-    delta = harness.deltas.snapshots()[0].contribution(torch.zeros(count))
-    assert torch.equal(delta, -decode(payload, num_values=count))
+    torch.testing.assert_close(unmerged_after_following(harness), -decode(payload, num_values=count))
 
 
 def test_a_poll_asks_for_nothing_that_is_being_pushed(harness):

@@ -41,11 +41,10 @@ from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.thread import CommThread
-from isles.workers.learner.sync.delta import PendingDelta
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
 from isles.workers.learner.sync.events import PayloadEncoded, SubmitDelta, VersionArrived
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
+from support.rounds import host_deltas, unmerged_after_following
 from support.wait import WAIT_SECONDS, until
 
 NUM_HEARTBEATS = 5
@@ -112,8 +111,8 @@ class Harness:
         self.payload = encode("int8", torch.ones(self.count))
         hello = Hello(role="worker", id="us-0", incarnation="aaaaaaaa")
         connection = Connection(hello, self.broker.connect(), SystemClock())
-        self.deltas = DeltaBuffers(self.flat, SYNC)
-        self.deltas.open(0, torch.zeros(self.count), version=0, own=ID)
+        self.deltas = host_deltas(self.flat, SYNC)
+        self.deltas.restore(0, torch.zeros(self.count), None, version=0, own=ID)
         self.comm_thread = CommThread(
             connection,
             SYNC,
@@ -190,8 +189,8 @@ def harness() -> Iterator[Harness]:
 
 def submit_delta(harness: Harness) -> None:
     instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    delta, theta = PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)
-    harness.comm_thread.contribute(Taken(instruction, harness.comm_thread.codec_of(0), delta, theta))
+    harness.flat.scatter(0, torch.ones(harness.count))
+    harness.comm_thread.contribute(harness.deltas.take(instruction, harness.comm_thread.codec_of(0)))
 
 
 def test_heartbeats_continue_during_encoding(harness: Harness) -> None:
@@ -219,9 +218,8 @@ def test_heartbeats_continue_while_a_version_is_built_and_subtracted(harness: Ha
         harness.work.run_one()
     harness.serve(has_arrived)
     assert arrivals == [VersionArrived(0, 1, Row(id=ID, state="merged", settled_in=1))]
-    delta = harness.deltas.snapshots()[0]
     merged = decode(harness.payload, num_values=harness.count)
-    assert torch.equal(delta.contribution(torch.zeros(harness.count)), -merged)
+    torch.testing.assert_close(unmerged_after_following(harness), -merged)
 
 
 def test_notifications_during_encoding_are_handled_afterwards_in_order(harness: Harness) -> None:

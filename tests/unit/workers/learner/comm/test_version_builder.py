@@ -14,7 +14,7 @@ from isles.proto.runtime.clock import ManualClock
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.version_builder import FETCHES_AHEAD, BuiltVersion, VersionBuilder
-from isles.workers.learner.sync.delta_buffers import CachedVersion
+from isles.workers.learner.sync.deltas import CachedVersion
 
 COUNT = 300
 

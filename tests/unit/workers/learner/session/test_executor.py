@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.codec.torch_codec import encode
+from isles.proto.codec.torch_codec import HOST
 from isles.proto.messages import Head, Row
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run.ids import ContributionId
@@ -19,8 +19,8 @@ from isles.workers.learner.checkpoint import Checkpoint, read_checkpoint, write_
 from isles.workers.learner.comm.queues import Mailbox
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.sync.costs import CostMeter
-from isles.workers.learner.sync.delta_buffers import Taken
 from isles.workers.learner.sync.events import Boundary, StepReport, VersionArrived, Welcomed
+from isles.workers.learner.sync.parts import Parts, Quantised
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
@@ -41,8 +41,8 @@ class OnePayload:
     def codec_of(self, fragment):
         return "int8"
 
-    def contribute(self, taken: Taken) -> None:
-        self.payloads[taken.take.id] = encode("int8", taken.delta.contribution(taken.theta))
+    def contribute(self, taken: Quantised) -> None:
+        self.payloads[taken.take.id] = taken.encode()[0].payload
 
     def fetch_version(self, fragment: int) -> None: ...
     def drop_payload(self, closed: ContributionId) -> None: ...
@@ -68,7 +68,8 @@ class Incarnation:
         )
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         options = Mock(optimizers=[optimizer], clock=ManualClock(), hello=Mock(incarnation=incarnation))
-        self.executor = SyncExecutor(options, self.machine, self.flat, tensors, None, lambda: False, SilentLogger())
+        parts = Parts.alone(self.flat, sync, HOST)
+        self.executor = SyncExecutor(options, self.machine, self.flat, tensors, parts, lambda: False, SilentLogger())
         comm_thread: Any = OnePayload({} if kept is None else dict(kept.payloads))
         self.executor.comm_thread = comm_thread
         self.payloads = comm_thread.payloads

@@ -15,10 +15,10 @@ from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.delta_encoding import encode_delta
 from isles.workers.learner.comm.new_run import NewRun
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
+from support.rounds import host_deltas
 
 SYNC = SyncSettings(num_fragments=1)
 BUFFERS = 1
@@ -35,16 +35,16 @@ class Site:
         self.manifest = Manifest.build(tensors.specs, tensors.aliases, 1)
         self.flat = FlatModel(tensors, self.manifest)
         self.payload, self.is_merged = None, False
-        self.open(self.flat.gather(BUFFERS), version=0)
+        self.open(self.flat.gather(BUFFERS), None, version=0, own=None)
 
     @property
     def variance(self):
         return self.model.running_var.item()
 
     def open(self, *vectors, **fields):
-        self.deltas = DeltaBuffers(self.flat, SYNC)
+        self.deltas = host_deltas(self.flat, SYNC)
         self.deltas.use_features(self.run.features, self.manifest)
-        self.deltas.open(BUFFERS, *vectors, **fields)
+        self.deltas.restore(BUFFERS, *vectors, **fields)
 
     def train(self, variance):
         self.model.running_var.fill_(variance)
@@ -53,10 +53,8 @@ class Site:
 
     def send(self):
         if self.payload is None:
-            delta = self.deltas.borrow(self.id)
-            take = SubmitDelta(BUFFERS, self.id, delta.version, 1, 1, 1.0, {}, None)
-            encoded = encode_delta(Taken(take, "fp32", delta, self.flat.gather(BUFFERS)), self.flat)
-            self.deltas.release(self.id)
+            take = SubmitDelta(BUFFERS, self.id, self.deltas.held[BUFFERS].version, 1, 1, 1.0, {}, None)
+            encoded = encode_delta(self.deltas.take(take, "fp32"), self.flat)
             self.payload = encoded and encoded.payload
 
     def receive(self):

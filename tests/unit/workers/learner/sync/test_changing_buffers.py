@@ -18,11 +18,11 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.comm.delta_encoding import encode_delta
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers, Taken
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.learner.tensors.slots import tensor_of
+from support.rounds import host_deltas
 
 BUFFERS = 1
 FEATURES = (ABSOLUTE_BUFFERS, FIXED_ORDER_SUMS)
@@ -38,9 +38,9 @@ class Site:
         tensors = describe(self.model)
         self.manifest = Manifest.build(tensors.specs, tensors.aliases, 1)
         self.flat = FlatModel(tensors, self.manifest)
-        self.deltas = DeltaBuffers(self.flat, run.sync)
+        self.deltas = host_deltas(self.flat, run.sync)
         self.deltas.use_features(FEATURES, self.manifest)
-        self.deltas.open(BUFFERS, self.flat.gather(BUFFERS), version=0)
+        self.deltas.advance(BUFFERS, 0, self.flat.gather(BUFFERS), None, None)
         self.payload, self.is_merged = None, False
 
     @property
@@ -58,10 +58,8 @@ class Site:
         self.state.fill_(value)
 
     def send(self):
-        delta = self.deltas.borrow(self.id)
-        take = SubmitDelta(BUFFERS, self.id, delta.version, 1, 1, 1.0, {}, None)
-        self.sent = encode_delta(Taken(take, "fp32", delta, self.flat.gather(BUFFERS)), self.flat)
-        self.deltas.release(self.id)
+        take = SubmitDelta(BUFFERS, self.id, self.deltas.held[BUFFERS].version, 1, 1, 1.0, {}, None)
+        self.sent = encode_delta(self.deltas.take(take, "fp32"), self.flat)
         self.payload = self.sent.payload
 
     def apply(self):

@@ -1,20 +1,25 @@
 """Matrices get factors unless the script masks their values. `tests/gpu/test_directions.py` runs these on a GPU."""
 
 import math
+from contextlib import nullcontext
 
+import numpy as np
 import pytest
 import torch
 
 from isles.outer.merge.whitening.adaptive import whiten_adaptively
 from isles.proto.codec.factors import read_factors
 from isles.proto.codec.torch_codec import decode, encode
+from isles.proto.codec.torch_factors import choose_rank
 from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.sync import directions
+from isles.workers.learner.sync.part_deltas import PartDeltas
 from isles.workers.learner.tensors import windows
+from support.kernels import compiled
 from support.rounds import Worker, make_model
 
 SHAPE = (384, 64)
-PATHS = pytest.mark.parametrize("has_room", [None, True, False], ids=["host", "windows", "streamed"])
+PATHS = pytest.mark.parametrize("has_room", [True, False], ids=["with room", "streamed"])
 
 
 @pytest.fixture
@@ -25,7 +30,7 @@ def device():
 class Table:
     """A worker with one matrix, nine tenths of whose steps lie in one direction. It is its own outer."""
 
-    def __init__(self, device, has_room=None, dtype=torch.float32, decay=0.0):
+    def __init__(self, device, has_room=True, dtype=torch.float32, decay=0.0):
         self.worker = Worker(make_model(device, [dtype], [(7,), SHAPE]), has_room, num_fragments=1)
         self.weight, self.decay = self.worker.model[1].data, decay
         self.source = torch.Generator().manual_seed(0)
@@ -151,3 +156,47 @@ def test_the_outer_goes_on_whitening_a_table_through_a_coarse_codec(monkeypatch)
     assert share_of_leading_direction() < 0.05
     monkeypatch.setattr(directions, "FINE_STEP", 2.0)
     assert share_of_leading_direction() > 0.1  # without factors, the codec's noise turns whitening off
+
+
+MIXED_SHAPES = [(96, 64), (5,), (96, 64), (96, 64), (64, 200), (3,), (96, 64), (64, 200), (300, 128), (2000, 32)]
+
+
+@PATHS
+def test_matrices_of_any_shapes_each_get_their_own_factors_and_mask(has_room, device):
+    worker = Worker(make_model(device, shapes=MIXED_SHAPES), has_room, num_fragments=1)
+    source, places = torch.Generator().manual_seed(0), worker.flat.places(0)
+    for _ in range(3):
+        for at, one in enumerate(worker.model):
+            step = torch.randn(one.shape, generator=source)
+            step += 3 * torch.randn(one.shape[-1], generator=source)
+            one.data.add_((10.0 ** -(at % 3) * (step.tril() if at in (2, 6) else step)).to(device))
+        delta, taken = worker.unmerged(0), worker.take(0)
+        payload = worker.encode(taken).payload
+        worker.receive(0, [encode("step1.5", torch.zeros(len(delta)))], taken.take.id, payload)
+        worker.deltas.follow(0, is_own=True)
+    sent, factors = decode(payload, num_values=len(delta)), read_factors(payload, len(delta))[0]
+    torch.testing.assert_close(worker.unmerged(0), delta - sent, rtol=0, atol=1e-4)
+    free = [places[at] for at in (0, 3, 4, 7, 8, 9)]
+    assert [(one.start, one.left.shape, one.right.shape[1]) for one in factors] == [
+        (one.start, (one.shape[0], choose_rank(*one.shape)), one.shape[1]) for one in free
+    ]
+    for one, place in zip(factors, free, strict=True):
+        matrix = delta[place.start : place.stop].view(place.shape).numpy()
+        assert np.linalg.norm(matrix - one.left @ (one.right * 2.0**one.exponent)) < 0.7 * np.linalg.norm(matrix)
+
+
+@pytest.mark.parametrize("uses_kernels", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_replica_with_other_windows_follows_with_the_same_bits(uses_kernels, device):
+    table, replica = Table(device), Worker(make_model("cpu", shapes=[(7,), SHAPE]), num_fragments=1).flat
+    payload = [table.round()[2] for _ in range(3)][-1]
+    assert read_factors(payload, replica.num_values[0])[0]
+    replica.scatter(0, table.worker.flat.gather(0))
+    parts = windows.whole_parts(replica.places(0))
+    parts["1"] = parts["1"]._replace(is_owned=False)  # so its first values are no whole block
+    other = PartDeltas(replica.manifest, table.worker.sync, replica.slots(), parts, torch.device("cpu"))
+    for deltas in (table.worker.own, other):
+        deltas.receive(0, 0, table.worker.update(0))
+        deltas.receive(0, 1, payload)
+        with compiled() if uses_kernels and deltas is not other else nullcontext():
+            deltas.follow(0, [0], 1, is_own=True)
+    assert torch.equal(replica.gather(0), table.worker.flat.gather(0))

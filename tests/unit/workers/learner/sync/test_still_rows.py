@@ -2,10 +2,9 @@
 
 import numpy as np
 import pytest
+import torch
 
-from isles.proto.run.manifest import Manifest, TensorSpec
-from isles.workers.learner.sync import still_rows
-from isles.workers.learner.sync.still_rows import confirm_decay
+from support.rounds import Worker, make_model
 
 AMOUNT = 0.002
 
@@ -18,20 +17,21 @@ def weights(*shape):
 
 def is_confirmed(theta, anchor, residual=None):
     """Return whether the tensor keeps its decay, beside one that must."""
-    specs = [TensorSpec("a", (2,), "float32", "parameter"), TensorSpec("b", theta.shape, "float32", "parameter")]
-    flat = [
-        None if one is None else np.append(np.float32([at, at]), one)
+    worker = Worker(make_model("cpu", shapes=[(2,), theta.shape]), num_fragments=1)
+    theta, anchor, residual = (
+        None if one is None else torch.from_numpy(np.append(np.float32([at, at]), one))
         for at, one in enumerate((theta, anchor, residual))
-    ]
-    other, own = confirm_decay((AMOUNT, AMOUNT), Manifest.build(specs, {}, 1), 0, *flat)
+    )
+    worker.flat.scatter(0, theta)
+    worker.deltas.restore(0, anchor, residual, version=0, own=None)
+    other, own = worker.take(0, decay=(AMOUNT, AMOUNT)).encode()[1]
     assert other == AMOUNT
     assert own in (0, AMOUNT)
     return own == AMOUNT
 
 
 @pytest.mark.parametrize("shape", [(), (9,), (9, 2), (9, 64), (9, 4, 3, 3)])
-def test_one_restored_row_cancels_the_decay_of_its_tensor(shape, monkeypatch):
-    monkeypatch.setattr(still_rows, "CHUNK_ROWS", 4)
+def test_one_restored_row_cancels_the_decay_of_its_tensor(shape):
     anchor, theta = map(np.asarray, weights(*shape))
     assert is_confirmed(theta, anchor)
     np.atleast_1d(theta)[-1] = np.atleast_1d(anchor)[-1]

@@ -77,7 +77,7 @@ def test_gather_fills_a_given_buffer() -> None:
 
 
 def add(flat: FlatModel, fragment: int, values: torch.Tensor) -> None:
-    flat.subtract(fragment, flat.views(fragment, -values))
+    flat.subtract(fragment, -values)
 
 
 LOW_PRECISION = [torch.bfloat16, torch.float16]
@@ -244,7 +244,7 @@ def test_no_rule_loses_work_to_rounding(dtype: torch.dtype, rule: ApplyRule) -> 
         correction, is_own = pending.residual, decoded is not None
         theta = pending.follow(flat.gather(0), is_own=is_own)
         if pending.is_rebased(is_own=is_own):
-            flat.subtract(0, flat.views(0, correction))
+            flat.subtract(0, correction)
         else:
             flat.scatter(0, theta)
         owed -= 0.0 if decoded is None else decoded.double()
