@@ -21,7 +21,7 @@ TRAFFIC_SAVING_MIN: Final = 100
 SPEED_UPS: Final = "Speed-up | Over the best machine"
 LINES: Final = {
     "isles": ("isles", COLOURS[0], "-"),
-    "preset": ("isles with the paper's preset", COLOURS[0], ":"),
+    "preset": ("isles with a preset", COLOURS[0], ":"),
     "torchft": ("torchft", COLOURS[1], "-"),
     "torchft-fast": ("torchft on a link four times as fast", COLOURS[3], "-"),
     "data-parallel": ("data parallel on a free network", COLOURS[2], "--"),
