@@ -122,7 +122,7 @@ class ConstrainedModel:
         """Return what the model computes with. A rounding residual would fill the zeros of a 16-bit model again."""
         flat = self._flat
         values, (lives, _) = flat.gather(fragment), flat.rounded(fragment)
-        for place, part in zip(flat.places(fragment), flat.views(fragment, values).parts, strict=True):
+        for place, part in zip(flat.places(fragment), flat.views(fragment, values), strict=True):
             if place.name in lives:
                 part.copy_(lives[place.name])
         return values
