@@ -67,8 +67,6 @@ class Engine:
         self.resources = ExitStack()
         """Closed with the engine."""
         self.has_called_finish = False
-        self.has_loaded = False
-        """Whether a script has loaded weights since its last step."""
         self.loop_number: int | None = None
         """The step or epoch that the script's loop has last been given."""
         self._early_scores: list[tuple[str, float, bool]] = []

@@ -18,8 +18,10 @@ class RestoredWeights:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self.has_loaded = False
+        """Whether the script has loaded weights since its last step."""
         self._trained: dict[str, torch.Tensor] = {}
-        """The values before the first load since the last step."""
+        """The values before the first such load."""
         self._restored: dict[str, torch.Tensor] = {}
         hook = first_holder(engine.options.model).register_load_state_dict_pre_hook(self._before_load)  # type: ignore[no-untyped-call]
         engine.resources.enter_context(uncopied(hook))
@@ -31,9 +33,9 @@ class RestoredWeights:
         engine.after_drain.append(self._put_back)
 
     def _before_load(self, *_: object) -> None:
-        if not (self._engine.has_loaded or self._engine.session.has_left or is_capturing()):
+        if not (self.has_loaded or self._engine.session.has_left or is_capturing()):
             self._trained = self._copy()
-        self._engine.has_loaded = True
+        self.has_loaded = True
 
     def _hold(self) -> bool:
         """Copy the loaded weights, if the model has them. The end of a validation would undo them."""
@@ -51,11 +53,11 @@ class RestoredWeights:
     def _before_step(self) -> None:
         self._set_aside()
         self._forget_trained()
-        self._engine.has_loaded = bool(self._restored)
+        self.has_loaded = bool(self._restored)
 
     def _put_back(self) -> None:
         self._write(self._restored)
-        self._engine.has_loaded, self._restored = bool(self._restored), {}
+        self.has_loaded, self._restored = bool(self._restored), {}
         self._forget_trained()
 
     def _forget_trained(self) -> None:

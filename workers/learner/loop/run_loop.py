@@ -37,10 +37,6 @@ from isles.workers.learner.script import ScriptDriver
 UNSTEPPED_PASSES_MAX: Final = 10_000
 """Passes in a row without an optimizer step, after which the loop is taken to step another optimizer."""
 RESUME_REMEDY: Final = "Other workers, or another start of this script, can finish the run."
-UNCONSTRAINED_LOAD: Final = (
-    "The script writes to its parameters after each step, and has loaded weights at the end. They stay in its model, "
-    "but the run's export may not obey that constraint. Save the model in the script."
-)
 UNCONSTRAINED_BREAK: Final = (
     "The script writes to its parameters after each step, but has left its loop before the last pass, so the merged "
     "model may not obey that constraint. Apply it once more after the loop, and save the model there."
@@ -306,9 +302,6 @@ class RunLoop(ABC):
         if not self.has_constraints:
             return
         self._has_shared_constraints = True
-        if self.engine.session.call("constraints", any, lambda: self.engine.has_loaded):  # such as its best model
-            self.engine.local.warn("weights.unconstrained", UNCONSTRAINED_LOAD)
-            return
         self._frozen.close()
         has_run = self._has_begun_last_pass
         is_sure = has_run and self._has_seen_constraints and self.passes.has_stepped

@@ -164,7 +164,7 @@ def guard_saves(engine: Engine) -> ScriptSaves | None:
     """Follow the saves of a started worker. Returns None except on its first rank, so no other rank ever waits."""
     if engine.session is not engine.local:
         return None
-    RestoredWeights(engine)
+    restored = RestoredWeights(engine)
     if not engine.is_leader:
         return None
     worker, scores = f"{engine.view.name}-{engine.options.hello.incarnation}", engine.parts.best_scores
@@ -178,7 +178,7 @@ def guard_saves(engine: Engine) -> ScriptSaves | None:
             end=f"{record.budget.amount} {len(record.rollbacks)}" if is_over else "",
             is_starting=engine.view.num_steps == first_steps,
             is_final=bool(engine.session.holds_final),
-            is_restored=engine.has_loaded,
+            is_restored=restored.has_loaded,
         )
 
     def before_best() -> None:
