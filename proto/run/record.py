@@ -47,7 +47,7 @@ from isles.proto.run.budget_cuts import (
 from isles.proto.run.codec_names import CodecName
 from isles.proto.run.features import AUTO_INTERVAL, PRIVATE_SITES, STEP_SCALING
 from isles.proto.run.ids import Digest, Name, Version
-from isles.proto.run.migration import RENAMED_SYNC, migrate
+from isles.proto.run.migration import RENAMED_SYNC, migrate, migrate_unit
 from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.digests import digest_of
@@ -507,7 +507,7 @@ Fingerprints = Annotated[dict[_FingerprintText, _FingerprintText], Field(max_len
 """Values by name that workers must share. Only names that both sides state are compared."""
 
 
-TokenUnit = Literal["tokens", "examples", "steps", "microepochs"]
+TokenUnit = Annotated[Literal["tokens", "examples", "steps"], BeforeValidator(migrate_unit)]
 """The unit of a run's counts of tokens. It only chooses the word that people read."""
 
 
@@ -561,10 +561,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """Identifies the frozen tensors in any floating-point type. Without it, they must be bit-equal."""
     token_unit: TokenUnit = "tokens"
     """The unit of the budget and of all other counts of tokens: `tokens`, `examples` or `steps`."""
-    has_strict_checks: bool = False
-    """Whether the refusals that release 0.14 added apply. An earlier run must resume without them."""
-    has_stricter_checks: bool = False
-    """The same for those of release 0.15."""
+    strictness: Annotated[int, Field(ge=0)] = 0
+    """Which releases' refusals apply: see `isles.proto.run.strictness`."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:
@@ -594,6 +592,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         """Return `Budget.progress` of the work that no rollback had undone at the moment of these totals."""
         tokens, rounds = self.net_totals(tokens_merged=tokens_merged, rounds_committed=rounds_committed)
         return self.budget.progress(tokens_merged=tokens, rounds_committed=rounds)
+
+    @property
+    def takes_constraints(self) -> bool:
+        """Whether a worker may replace the final model by CONSTRAIN. Not if one must not decide for the others."""
+        return not (self.task or self.has_private_data or self.sync.bounded_influence)
 
     def round_of(self, versions: Mapping[int, int]) -> int:
         """Return the committed rounds in these versions, which are given by fragment."""

@@ -2,17 +2,19 @@
 
 import math
 from collections.abc import Generator, Iterator
-from dataclasses import replace
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
 import torch
 
 from isles.proto.errors import ScriptError, UsageError
+from isles.proto.run.strictness import CHECKS_0_15
 from isles.workers.learner.checks.own_index import drawing_loop_refusal, own_index_refusal
 from isles.workers.learner.loop.batch_reader import divide
+from isles.workers.learner.loop.epoch_pace import EpochPace
 from isles.workers.learner.loop.epoch_rows import Batch, DividedRows, OwnRows
-from isles.workers.learner.loop.last_pass import undone_steps
+from isles.workers.learner.loop.last_pass import unchanged, undone_steps
 from isles.workers.learner.loop.length import ROUNDING, Length
 from isles.workers.learner.loop.run_loop import RunLoop, describe_site
 from isles.workers.learner.loop.script_loader import ScriptLoader
@@ -25,13 +27,16 @@ SLOTS: Final = "script_loop_batches"
 
 
 class EpochLoop(RunLoop):
-    """Yields the run's epochs in which this worker has batches, and the last one. The constructor joins the run."""
+    """Yields the run's epochs, as `EpochPace` chooses them. The constructor joins the run."""
 
     def __init__(self, script: ScriptDriver, numbers: range, loader: ScriptLoader) -> None:
         engine = script.engine
         if not loader.is_sized:
             what = "A stream" if loader.is_stream else "The loader's sampler"
-            raise UsageError(f"{what} has no known length, so learner.epochs cannot count it. Use learner.steps.")
+            raise UsageError(
+                f"{what} has no known length, so learner.epochs cannot count it. Use learner.steps, or share "
+                "`range(batches_in_an_epoch)` instead, and take the loader's next batch for each of its numbers."
+            )
         if not len(loader.original):
             raise UsageError("The shared loader has no batch. Lower the batch size, or unset drop_last.")
         if len(lengths := {len(one.original) for one in loader.group}) > 1:
@@ -49,18 +54,21 @@ class EpochLoop(RunLoop):
         self._sweep, self._epoch, self._num_epochs_run = -1, numbers.start, 0
         self._batch, self._count = Batch(0, 0, engine.view.work_done, 0), 0
         """The present batch, and how many this worker has begun in the epoch."""
-        self._num_rollbacks = len(engine.record.rollbacks)
+        self._pace, self._num_rollbacks = EpochPace(), len(engine.record.rollbacks)
+        self._spare_pass = self._guards.enter_context(ExitStack())
+        self._num_last_passes = 0
+        """The batches that this worker has got after its own in the last epoch, for the script's constraints."""
         self._has_batches = self._is_pass_open = self._is_enumerated = self._stops_by_itself = False
         """The last two say that the script uses `Learner.enumerate`, and that it reads no further than `len`."""
         self.stated_accumulation = loader.accumulation
         self._guards.callback(self._show_length, 0)
         with engine.closing_on_error():
             readers = divide(engine, loader) if engine.has_shared_data and not engine.view.is_finished else {}
+        if engine.has_shared_data:  # the run may count an epoch by another loader, or in the unit of an earlier release
+            examples = self.length.work
         if readers:
             if self._watch is not None:
-                self._watch.has_divided_epochs = engine.record.has_stricter_checks
-            examples = engine.record.stretch_tokens or examples
-            self.length = replace(self.length, work=examples)
+                self._watch.has_divided_epochs = engine.record.strictness >= CHECKS_0_15
             num_slots = int(engine.record.task_settings.get(SLOTS) or self._num_batches)
         else:
             self._num_batches = len(loader.original)
@@ -68,6 +76,7 @@ class EpochLoop(RunLoop):
             num_slots = self._num_batches * num_parts
         stride = max(1, round(examples / num_slots))  # not the batch size: all sites need one scale
         self.count_in(stride, scale := stride * num_slots / examples)
+        self.numbers.epoch_work = self.length.work
         self._rows = (
             DividedRows(self, readers, num_slots, stride) if readers else OwnRows(self, examples, num_slots, scale)
         )
@@ -75,12 +84,14 @@ class EpochLoop(RunLoop):
     # ---------------------------------------------------------------------------------------------------------- epochs
 
     def _iterate(self) -> Generator[int]:
-        last = self.length.numbers[-1]
+        engine, last = self.engine, self.length.numbers[-1]
         has_ended = False
         while self._await_sweep():
-            work = self._sweep * self.length.work
-            self._epoch = last if self._is_last_sweep else self.length.number_at(self.engine.record, work)
+            work, begun = self._sweep * self.length.work, engine.now()
+            self._epoch = self._number_of(self._sweep)
             self._batch, self._count, self._has_batches = Batch(self._sweep, 0, work, 0), 0, True
+            if self._is_last_sweep:  # which no worker skips, so that a longer run need not begin with it
+                self.numbers.end_epochs(self._sweep + 1)
             self._begin_epoch(0)
             yield self._epoch
             self.end_turn()
@@ -88,25 +99,46 @@ class EpochLoop(RunLoop):
             has_ended = self.is_over and self._epoch == last
             if self._has_batches and not self._end_unfinished_iteration():
                 return
+            self._pace.end(self._sweep, 0.0 if self.is_over else engine.now() - begun)
             if not self.is_over:
                 self._end_shared_code()
                 self.end_epoch()
+                if not self._is_rolled_back:
+                    self.numbers.end_epochs(self._sweep + 1)
         if self.holds_final and not has_ended:
-            self._epoch = last
             with self.last_pass():
-                self._begin_epoch(int(self._stops_by_itself))
-                yield last
+                for epoch in self._remaining_epochs():
+                    self._epoch = epoch
+                    self._begin_epoch(int(self._stops_by_itself))
+                    yield self._epoch
+                    self._num_epochs_run += 1
 
     def _await_sweep(self) -> bool:
-        """Go on to the sweep of this worker's next batch. Leave the run if it is over."""
+        """Go on to this worker's next sweep. Leave the run if it is over."""
         while self.needs_work():
-            if (sweep := self._rows.next_sweep()) is not None:
-                sweep_min = 0 if self._is_rolled_back else self._sweep + 1
-                self._sweep = min(max(sweep, sweep_min), self._last_sweep)
-                self._num_rollbacks = len(self.engine.record.rollbacks)
+            own = self._rows.next_sweep()
+            if self._is_rolled_back:
+                self._pace, self._num_rollbacks = EpochPace(), len(self.engine.record.rollbacks)
+            sweep = self._pace.choose(self._last_sweep if own is None else own, self.numbers.epochs_ended)
+            if own is not None or sweep < self._last_sweep:
+                self._sweep = min(sweep, self._last_sweep)
                 return True
             self.await_numbers()
         return False
+
+    def _remaining_epochs(self) -> list[int]:
+        """Return the epochs that the run has trained while this worker was in an earlier one, and the last."""
+        trained = min(self._last_sweep, int((self.engine.view.work_done + 0.5) // self.length.work))
+        sweeps = range(self._pace.choose(trained, self.numbers.epochs_ended), trained)
+        return sorted({*map(self._number_of, sweeps), self.length.numbers[-1]})
+
+    def _number_of(self, sweep: int) -> int:
+        length = self.length
+        return (
+            length.numbers[-1]
+            if sweep >= self._last_sweep
+            else length.number_at(self.engine.record, sweep * length.work)
+        )
 
     def _begin_epoch(self, shown_length: int) -> None:
         self._show_length(shown_length)
@@ -123,7 +155,7 @@ class EpochLoop(RunLoop):
     def _end_unfinished_iteration(self) -> bool:
         """Return True if it has left no batch. Take a `break` in the last epoch for this worker's end, or refuse it."""
         self._end_open_pass()
-        if self._count and not self._has_batch():
+        if self._count and (self.is_over or not self._has_batch()):
             self._stops_by_itself = True
             self._end_batches()
             return True
@@ -154,8 +186,13 @@ class EpochLoop(RunLoop):
         """Yield one iteration of a shared loader. Of several, the first that is asked for a batch begins its pass."""
         if self.is_in_last_pass:
             self._move_schedulers()
-            yield next(own_loads(loader))
-            self._show_length(1)
+            for count, load in enumerate(own_loads(loader), 1):
+                yield load
+                if not self.needs_last_pass(count):
+                    break
+            if self._epoch == self.length.numbers[-1]:
+                self.share_constraints()
+            self._show_length(count)
             self.end_batches()
         elif self._has_batches:
             if not self._count:
@@ -182,12 +219,16 @@ class EpochLoop(RunLoop):
             raise ScriptError(refusal)
 
     def _load(self, loader: ScriptLoader, ordinal: int) -> Any:
+        if self._num_last_passes:
+            return next(own_loads(loader))()
         try:
             return self._rows.load(loader, ordinal)
         except Exception:
             if self._is_pass_open:  # the script may pass over this batch
                 self._is_pass_open = False
-                self.add_work(self._batch.work)
+                self._spare_pass.close()
+                if not self._batch.is_spare:
+                    self.add_work(self._batch.work)
             raise
 
     def _next_pass(self) -> bool:
@@ -196,10 +237,16 @@ class EpochLoop(RunLoop):
         if not self._has_batches:
             return False
         if not self._await_batch():
+            if self._count and self._is_last_sweep and self.needs_last_pass(self._num_last_passes):
+                self.begin_last_pass()
+                self._count, self._num_last_passes = self._count + 1, self._num_last_passes + 1
+                return True
             self._end_batches()
             return False
         before, self._batch, passes = self._batch, self._rows.take(self._count), self.passes
         self._count, self._is_pass_open = self._count + 1, True
+        if self._batch.is_spare:
+            self._begin_spare_pass()
         for loader in self._loader.group:
             loader.num_last_batches += self._batch.position == self._num_batches - 1
         if self._is_enumerated:
@@ -212,6 +259,23 @@ class EpochLoop(RunLoop):
             self.rates.move_timm(self.step_number, is_of_earlier_epoch=self._batch.sweep < self._sweep)
         self._move_schedulers()
         return True
+
+    def _begin_spare_pass(self) -> None:
+        """Let the script train on a batch that another worker has, and undo that."""
+        options, passes = self.engine.options, self.passes
+        passes.is_cut = True
+        self._spare_pass.callback(self.engine.forget_undone_steps)
+        self._spare_pass.enter_context(
+            unchanged(options.model, options.optimizers, are_steps_hidden=passes.are_steps_hidden)
+        )
+
+    def _end_spare_pass(self) -> None:
+        """Count no step, since the length of a round and the weight of a delta go by the real ones."""
+        self._spare_pass.close()
+        if self.passes.end():
+            self.rates.end_step()
+        self.engine.poll()
+        self.engine.exit_if_signalled()
 
     def _has_batch(self) -> bool:
         self._rows.sweep_max = math.inf if self._is_last_sweep else self._sweep
@@ -239,6 +303,8 @@ class EpochLoop(RunLoop):
         self._drop_rest()
         self.passes.is_cut |= self.passes.num_unstepped > 0
         self._show_length(self._count)
+        if self._num_last_passes:
+            self.share_constraints()
         if self.holds_final:  # the script may take another step, for leftover gradients
             self._guards.enter_context(undone_steps(self.engine.options.optimizers))
         self.end_batches()
@@ -246,7 +312,10 @@ class EpochLoop(RunLoop):
     def _end_open_pass(self) -> None:
         if self._is_pass_open:
             self._is_pass_open = False
-            self.end_pass(round(self._batch.done), self._batch.work)
+            if self._batch.is_spare:
+                self._end_spare_pass()
+            else:
+                self.end_pass(round(self._batch.done), self._batch.work)
 
     def _show_length(self, length: int) -> None:
         for loader in self._loader.group:
