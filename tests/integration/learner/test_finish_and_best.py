@@ -1,6 +1,7 @@
 """A script ends its run with `Learner.finish`, and keeps its best model with `Learner.is_best`."""
 
 import math
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -121,7 +122,7 @@ def test_the_best_score_holds_across_workers_and_restarts(loop_cluster):
     first, second = (Script(loop_cluster, name).learner for name in "ab")
     for learner in (first, second):
         learner.steps(100)
-    scores = [math.nan, math.inf, torch.tensor(0.5), 0.6, 0.5, math.nan, 0.25]
+    scores = [math.nan, math.inf, torch.tensor(0.5), 0.6, 0.75, math.nan, 0.25]
     answers = [judge((first, second)[number % 2], score, number) for number, score in enumerate(scores)]
     assert answers == [False, False, True, False, False, False, True]
     assert [second.is_best(one, greater_is_better=True, metric="f1") for one in (0.5, 0.25, math.inf)] == [1, 0, 1]
@@ -144,13 +145,16 @@ def test_every_worker_sees_an_improving_epoch_and_none_a_worse_one(loop_cluster)
     assert answers == [[True, True]] * 3 + [[False, False]] * 2
 
 
-def test_the_best_weights_stay_the_best_while_no_round_brings_others(loop_cluster):
+@pytest.mark.parametrize("is_validating", [False, True])
+def test_the_best_weights_stay_the_best_until_they_change(loop_cluster, is_validating):
     learner, answers = Script(loop_cluster).learner, []
     learner.steps(100)
     for epoch, score in enumerate([0.5, 0.5, 0.6]):
-        with learner.validation():
-            answers.append(judge(learner, score, epoch))
-    assert [*answers, judge(learner, 0.5, 3)] == [True, True, False, False]
+        with learner.validation() if is_validating else nullcontext():
+            answers += [judge(learner, score, epoch), judge(learner, score, epoch)]
+    assert answers == [True, False, True, False, False, False]
+    learner.engine.step(1)
+    assert not judge(learner, 0.5, 3)
 
 
 def test_a_score_is_judged_with_the_number_of_its_step(loop_cluster):

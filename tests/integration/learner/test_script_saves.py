@@ -449,3 +449,26 @@ def test_weights_that_are_restored_in_the_last_pass_keep_their_buffers(loop_clus
             script.model.load_state_dict(best)
             script.backward()
     assert are_equal(script.state(), expected)
+
+
+@pytest.mark.long
+def test_restored_weights_stay_when_another_worker_applies_the_constraints(loop_cluster):
+    best = {}
+
+    def run(script, meet):
+        for count, _ in enumerate(script.learner.steps(10**6)):
+            meet()
+            script.train()
+            script.model[0].weight.data.clamp_(-0.05, 0.05)
+            if script.learner.name == "a" and count == 0:
+                best.update(copy.deepcopy(script.model.state_dict()))
+            elif script.learner.name == "a" and count == 40:
+                script.model.load_state_dict(best)
+                script.learner.finish()
+                break
+
+    first, second = scripts = [Script(loop_cluster, name) for name in "ab"]
+    together(scripts, run)
+    assert are_equal(first.state(), best)
+    assert not are_equal(second.state(), best)
+    assert loop_cluster.status().run_state.is_constrained

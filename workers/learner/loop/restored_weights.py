@@ -4,6 +4,9 @@ The run must not take that jump for training. So the worker submits the weights 
 return once it has left.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 from torch import nn
 
@@ -31,6 +34,15 @@ class RestoredWeights:
         engine.hooks.callback(self._set_aside)
         engine.after_finish.append(self._hold)
         engine.after_drain.append(self._put_back)
+
+    @contextmanager
+    def kept(self) -> Iterator[bool]:
+        """Undo what a block writes to the model if the script has stopped on loaded weights, and yield whether so."""
+        values = self._copy() if self.has_loaded and self._engine.has_called_finish else {}
+        try:
+            yield bool(values)
+        finally:
+            self._write(values)
 
     def _before_load(self, *_: object) -> None:
         if not (self.has_loaded or self._engine.session.has_left or is_capturing()):

@@ -28,6 +28,7 @@ from isles.workers.learner.loop.constraint_watch import ConstraintWatch
 from isles.workers.learner.loop.last_pass import unchanged
 from isles.workers.learner.loop.length import Length
 from isles.workers.learner.loop.passes import Passes
+from isles.workers.learner.loop.restored_weights import RestoredWeights
 from isles.workers.learner.loop.script_loader import ScriptLoader
 from isles.workers.learner.loop.script_saves import guard_saves
 from isles.workers.learner.loop.step_numbers import BLOCK_MIN, RUN_SHARE_MAX, StepNumbers
@@ -90,7 +91,8 @@ class RunLoop(ABC):
                 raise ScriptError(newest_refusal)
             is_hand_set = self.rates.is_hand_set
             self._watch = RateWatch(options.optimizers[0], script.schedulers.has_plateau) if is_hand_set else None
-            self._saves = guard_saves(engine)
+            self._restored = RestoredWeights(engine)
+            self._saves = guard_saves(engine, self._restored)
         engine.resources.callback(self._close)
 
     def count_in(self, stride: int, scale: float = 1.0) -> None:
@@ -303,9 +305,10 @@ class RunLoop(ABC):
             return
         self._has_shared_constraints = True
         self._frozen.close()
-        has_run = self._has_begun_last_pass
-        is_sure = has_run and self._has_seen_constraints and self.passes.has_stepped
-        self.engine.session.share_constraints(is_sure=is_sure, may_offer=has_run)
+        with self._restored.kept() as is_restored:
+            has_run = self._has_begun_last_pass and not is_restored
+            is_sure = has_run and self._has_seen_constraints and self.passes.has_stepped
+            self.engine.session.share_constraints(is_sure=is_sure, may_offer=has_run)
         if self.is_in_last_pass:  # the script may take another step, for leftover gradients
             self._freeze()
 

@@ -22,6 +22,7 @@ from isles.workers.learner.loop.ranked_files import RankedFiles
 from isles.workers.learner.loop.restored_weights import RestoredWeights, first_holder
 from isles.workers.learner.loop.save_ranks import SaveRank
 from isles.workers.learner.loop.save_turns import SaveTurns
+from isles.workers.learner.session.best_scores import Moment
 from isles.workers.tracking.file_keeper import FileKeeper
 from isles.workers.tracking.file_records import FileRecords
 from isles.workers.tracking.replaced_files import is_text
@@ -160,11 +161,11 @@ class ScriptSaves:
         return self._describe().model_copy(update={"scores": {**self._scores}, "own_scores": {**self._own_scores}})
 
 
-def guard_saves(engine: Engine) -> ScriptSaves | None:
+def guard_saves(engine: Engine, restored: RestoredWeights | None = None) -> ScriptSaves | None:
     """Follow the saves of a started worker. Returns None except on its first rank, so no other rank ever waits."""
     if engine.session is not engine.local:
         return None
-    restored = RestoredWeights(engine)
+    loads = restored or RestoredWeights(engine)
     if not engine.is_leader:
         return None
     worker, scores = f"{engine.view.name}-{engine.options.hello.incarnation}", engine.parts.best_scores
@@ -178,11 +179,11 @@ def guard_saves(engine: Engine) -> ScriptSaves | None:
             end=f"{record.budget.amount} {len(record.rollbacks)}" if is_over else "",
             is_starting=engine.view.num_steps == first_steps,
             is_final=bool(engine.session.holds_final),
-            is_restored=restored.has_loaded,
+            is_restored=loads.has_loaded,
         )
 
     def before_best() -> None:
-        scores.number, scores.versions = engine.loop_number, dict(engine.view.versions)
+        scores.moment = Moment(engine.loop_number, engine.view.num_steps, dict(engine.view.versions))
         turns.take()  # after which the scores of all earlier turns count
 
     turns = SaveTurns(FileRecords().root, engine.parts.store)

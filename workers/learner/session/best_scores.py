@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -26,6 +26,25 @@ FILE_NAME: Final = "best_scores.json"
 _STORED: Final[TypeAdapter[tuple[str, Scores]]] = TypeAdapter(tuple[str, Scores])
 
 
+class Moment(NamedTuple):
+    """Where a worker is when it has a score."""
+
+    number: int | None
+    """See `ClaimBest`."""
+    num_steps: int
+    versions: dict[int, int]
+    is_validating: bool = False
+
+    def repeats(self, earlier: Moment) -> bool:
+        """Return whether the loop has gone on, but the scored weights have not. That must not cost patience.
+
+        Rounds may take longer than epochs, and an epoch may have no batch for this worker.
+        """
+        has_own_steps = self.num_steps != earlier.num_steps and not self.is_validating
+        is_same_model = (self.versions, self.is_validating) == (earlier.versions, earlier.is_validating)
+        return self != earlier and is_same_model and not has_own_steps
+
+
 class BestScores:
     """One worker's scores, in the form of `ClaimBest`. Use it only on the training thread.
 
@@ -37,12 +56,9 @@ class BestScores:
 
     def __init__(self, comm_thread: CommThread | None, folder: Path | None, store: str) -> None:
         self._comm_thread, self._path, self._store = comm_thread, folder and folder / FILE_NAME, store
-        self.number: int | None = None
-        """See `ClaimBest`."""
-        self.versions: dict[int, int] = {}
-        """The newest that the worker has."""
-        self._validated: dict[str, tuple[dict[int, int], float]] = {}
-        """The versions and the score of each metric's last validation that was the best."""
+        self.moment = Moment(None, 0, {})
+        """That of the next call."""
+        self._last_best: dict[str, tuple[float, Moment]] = {}
         self.on_best: Callable[[str, float, Callable[[], None]], None] = lambda _key, _score, confirm: confirm()
         """Gets each best score with a call that makes it count for the run, for when its model is saved."""
         self._own: dict[str, float] = {}
@@ -75,15 +91,14 @@ class BestScores:
         to_beat = self._to_beat.get(key, math.inf)
         self._to_beat[key] = min(to_beat, known.get(key, math.inf), score)  # a NaN that comes last is never the least
         is_validating = self._comm_thread is not None and self._comm_thread.is_validating
-        # Rounds may take longer than epochs. Until the next one, the best weights are validated again.
-        is_repeated = is_validating and self._validated.get(key) == (self.versions, score)
-        if not (score < to_beat or is_repeated):  # also for NaN
+        moment = self.moment._replace(is_validating=is_validating)
+        last_score, last_moment = self._last_best.get(key, (None, moment))
+        if not (score < to_beat or (score == last_score and moment.repeats(last_moment))):  # also for NaN
             return False
-        claim = ClaimBest(metric=key, score=score, number=self.number)
+        claim = ClaimBest(metric=key, score=score, number=moment.number)
         if self._comm_thread is not None and isinstance(ask(claim.changed(is_tentative=True)), Outscored):
             return False
-        if is_validating:
-            self._validated[key] = self.versions, score
+        self._last_best[key] = score, moment
         self.on_best(key, score, partial(self._confirm, claim, ask))
         return True
 
