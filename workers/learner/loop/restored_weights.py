@@ -37,8 +37,8 @@ class RestoredWeights:
 
     @contextmanager
     def kept(self) -> Iterator[bool]:
-        """Undo what a block writes to the model if the script has stopped on loaded weights, and yield whether so."""
-        values = self._copy() if self.has_loaded and self._engine.has_called_finish else {}
+        """Undo what a block writes to the model if the script has just loaded weights, and yield whether so."""
+        values = self._copy() if self.has_loaded else {}
         try:
             yield bool(values)
         finally:
