@@ -1,11 +1,14 @@
 """A worker takes a small round on its GPU before it joins, and leaves the rounds to the host if that fails."""
 
+from contextlib import closing
+
 import pytest
 import torch
 from gpu.test_rounds import train
 from integration.learner.conftest import make_cluster  # noqa: F401 - a fixture
 
 from isles.proto.codec import torch_levels
+from isles.proto.codec.factors import read_factors
 from isles.proto.codec.torch_products import Products
 from isles.workers.learner.devices import pinned
 from isles.workers.learner.session import round_check
@@ -74,3 +77,10 @@ def test_a_sound_card_passes_under_any_settings_of_the_script_and_draws_no_rando
     finally:
         torch.set_float32_matmul_precision("highest")
     assert all(map(torch.equal, states, (torch.get_rng_state(), torch.cuda.get_rng_state()), strict=True))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
+def test_the_last_trial_round_has_factors(dtype):
+    with closing(round_check.RoundCheck(torch.device("cuda", 0), dtype, "on the GPU", round_check.SMALL)) as check:
+        check.train()
+    assert read_factors(check.payloads[-1], check.flat.num_values[0])[0]

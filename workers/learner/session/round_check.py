@@ -58,8 +58,8 @@ class RoundCheck:
         random = partial(torch.randn, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device=HOST)
         values = [random(shape).to(device, dtype) for shape in [(width, width), (7, 3), (5,)] * num_fragments]
         self._model = nn.ParameterList(one.t() if one.shape == (7, 3) else one for one in values)  # not contiguous
-        leading = [(random(one.shape[-1:]) + random(one.shape) + 1) / 8 for one in self._model]
-        self._steps = [one.to(device, dtype) for one in leading]
+        # No step is near zero, which would look like a mask, and leave the matrix without factors.
+        self._steps = [(2 + random(one.shape).abs()).to(device, dtype) for one in self._model]
         self._load = torch.zeros(16 * width * width if workload.busy_kernels else 0, device=device)
         tensors, sync = describe(self._model), SyncSettings()
         self.flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, num_fragments))
@@ -149,6 +149,8 @@ class RoundCheck:
 def find_round_fault(model: nn.Module) -> str:
     """Return why the model's GPU cannot compute its rounds, or "" if it can or there is none."""
     kinds = dict.fromkeys((one.device, one.dtype) for one in model.parameters() if one.requires_grad)
+    if len({device for device, _ in kinds}) > 1:  # the host computes them anyway
+        return ""
     return next(filter(None, (_fault(device, dtype) for device, dtype in kinds if has_streams(device))), "")
 
 

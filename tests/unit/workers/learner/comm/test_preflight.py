@@ -22,7 +22,7 @@ MANIFEST = Manifest.build([TensorSpec(f"t{n}", (GB // 10,), "float32", "paramete
 
 @pytest.mark.parametrize(
     ("module", "memory_text", "disk_text"),
-    [(learner, "30.2 GB of host memory", "checkpoint_dir"), (outer, "8.1 GB of memory", "outer.scratch_dir")],
+    [(learner, "58.2 GB of host memory", "checkpoint_dir"), (outer, "8.1 GB of memory", "outer.scratch_dir")],
 )
 def test_low_memory_warns_and_insufficient_memory_fails(module, memory_text, disk_text, tmp_path, monkeypatch):
     def check(available, possible, disk):

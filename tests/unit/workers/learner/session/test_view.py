@@ -12,7 +12,7 @@ NO_VALIDATIONS = {"comm_thread.watch.state": None}
 class RaisedMeanwhile:
     """A run whose budget is doubled once its progress has been read."""
 
-    work_done, workload, is_finished = 10, None, False
+    work_done, workload, is_finished, is_at_rest = 10, None, False, False
 
     def __init__(self):
         self.record = MagicMock(run="main", budget=Budget(tokens=10))

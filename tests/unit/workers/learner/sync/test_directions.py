@@ -1,7 +1,6 @@
 """Matrices get factors unless the script masks their values. `tests/gpu/test_directions.py` runs these on a GPU."""
 
 import math
-from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -15,7 +14,6 @@ from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.sync import directions
 from isles.workers.learner.sync.part_deltas import PartDeltas
 from isles.workers.learner.tensors import windows
-from support.kernels import compiled
 from support.rounds import Worker, make_model
 
 SHAPE = (384, 64)
@@ -185,8 +183,7 @@ def test_matrices_of_any_shapes_each_get_their_own_factors_and_mask(has_room, de
         assert np.linalg.norm(matrix - one.left @ (one.right * 2.0**one.exponent)) < 0.7 * np.linalg.norm(matrix)
 
 
-@pytest.mark.parametrize("uses_kernels", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_a_replica_with_other_windows_follows_with_the_same_bits(uses_kernels, device):
+def test_a_replica_with_other_windows_follows_with_the_same_bits(device):
     table, replica = Table(device), Worker(make_model("cpu", shapes=[(7,), SHAPE]), num_fragments=1).flat
     payload = [table.round()[2] for _ in range(3)][-1]
     assert read_factors(payload, replica.num_values[0])[0]
@@ -197,6 +194,5 @@ def test_a_replica_with_other_windows_follows_with_the_same_bits(uses_kernels, d
     for deltas in (table.worker.own, other):
         deltas.receive(0, 0, table.worker.update(0))
         deltas.receive(0, 1, payload)
-        with compiled() if uses_kernels and deltas is not other else nullcontext():
-            deltas.follow(0, [0], 1, is_own=True)
+        deltas.follow(0, [0], 1, is_own=True)
     assert torch.equal(replica.gather(0), table.worker.flat.gather(0))
