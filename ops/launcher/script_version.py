@@ -1,5 +1,6 @@
 """Record a script in its run folder, and refuse the finished run of an edited one."""
 
+import glob
 import json
 import os
 from collections.abc import Iterator, Sequence
@@ -56,7 +57,7 @@ def recording_script(command: Sequence[str], folder: RunFolder) -> Iterator[None
 
 
 def hinted_command(command: Sequence[str]) -> list[str]:
-    """Return a command with `...` for each value that may be a secret. A path that exists here is none."""
+    """Return a command with `...` for each value that may be a secret. A path or glob of files here is none."""
     code = (Path(word) for word in command if word.endswith(CODE_SUFFIXES) and file_digest(word))
     known = words_of(path.read_text(encoding="utf-8", errors="replace") for path in code)
     hinted = list(command[:1])
@@ -65,7 +66,7 @@ def hinted_command(command: Sequence[str]) -> list[str]:
         is_program = (
             before == "-m" and not any(one.endswith(CODE_SUFFIXES) for one in hinted) and hinted.count("-m") == 1
         )
-        is_harmless = value == rest or is_program or os.path.exists(rest)
+        is_harmless = value == rest or is_program or os.path.exists(rest) or any(glob.iglob(rest))
         hinted.append(word if is_harmless else f"{word.removesuffix(rest)}...")
     return hinted
 

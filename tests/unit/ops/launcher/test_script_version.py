@@ -169,6 +169,8 @@ def test_a_users_own_sitecustomize_still_runs():
     [
         ("python -u run.py --lr=3e-4 --act gelu --data rows", None),
         ("python -m lab.train --amp", None),
+        ("python run.py --data rows/part_*.bin --held-out=rows/part_[0-3].bin", None),
+        ("python run.py --login Tulip*", "python run.py --login ..."),
         (
             "python run.py --db-pw Tulip --login=clerk:Cedar -pMaple -m Oak",
             "python run.py --db-pw ... --login=... ... -m ...",
@@ -179,4 +181,5 @@ def test_a_hint_repeats_the_command_without_what_may_be_a_secret(tmp_path, monke
     monkeypatch.chdir(tmp_path)
     (tmp_path / "run.py").write_text("choices = ['gelu']")
     (tmp_path / "rows").mkdir()
+    (tmp_path / "rows" / "part_0.bin").touch()
     assert " ".join(hinted_command(command.split())) == (hinted or command)
