@@ -60,5 +60,5 @@ def test_a_run_of_whole_epochs_goes_on_within_its_epoch(tmp_path, monkeypatch):
     seen = [json.loads(line) for line in (folder / "seen").read_text().splitlines()][num_before:]
     first = seen[0][1]
     assert num_before - 1 <= first <= num_before
-    assert [step for _, step, _ in seen] == list(range(first, 4 * 26))
+    assert [step for _, step, _ in seen] == [*range(first, 4 * 26), 4 * 26 - 1]
     assert all((epoch, rate) == (step // 26, 0.5**epoch) for epoch, step, rate in seen[1:])

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 import torch
+from integration.learner.test_constraints import exported
 from torch.optim import lr_scheduler as lr
 from torch.utils.data import WeightedRandomSampler
 
@@ -243,10 +244,28 @@ def test_a_schedulers_unit_follows_from_its_calls_also_for_a_late_worker(loop_cl
         numbers = run(first, first.learner.share(loader(38)), first.learner.epochs(4), 2)
     first.learner.close()
     numbers += run(late, late.learner.share(loader(38)), late.learner.epochs(4))
-    assert numbers == [*range(1, 20), 19]
+    assert numbers == [*range(1, 20), 19, 20]
     assert late.learner.step_number == 20
     assert first.rates == pytest.approx(alone.rates[:10])
-    assert late.rates[1:] == pytest.approx(alone.rates[11:])
+    assert late.rates[1:-1] == pytest.approx(alone.rates[11:])
+
+
+def test_a_save_at_the_last_step_number_has_the_final_weights(loop_cluster):
+    script, saved, before_steps = Script(loop_cluster), {}, []
+    data = script.learner.share(loader(40))
+    for _ in script.learner.epochs(2):
+        for [rows] in data:
+            before_steps.append(script.learner.step_number)
+            script.train(rows)
+            count = script.learner.step_number
+            if count % 5 == 0:
+                saved[count] = script.state()
+            if count >= 10:
+                break
+    assert list(saved) == [5, 10]
+    assert max(before_steps) == 9
+    assert are_equal(saved[10], script.state())
+    assert are_equal(saved[10], exported(loop_cluster, script))
 
 
 def test_epochs_that_count_from_one_begin_at_step_zero(loop_cluster):
@@ -307,7 +326,7 @@ def test_accelerates_steps_at_the_ends_of_epochs_do_not_speed_up_the_step_number
     finally:
         AcceleratorState._reset_state(reset_partial_state=True)
         GradientState._reset_state()
-    assert numbers == [1, 2, 3, 4, 5, 5]
+    assert numbers == [1, 2, 3, 4, 5, 5, 6]
     assert script.learner.step_number == 6
 
 

@@ -58,7 +58,9 @@ class EpochLoop(RunLoop):
         self._pace, self._num_rollbacks = EpochPace(), len(engine.record.rollbacks)
         self._spare_pass = self._guards.enter_context(ExitStack())
         self._num_last_passes = 0
-        """The batches that this worker has got after its own in the last epoch, for the script's constraints."""
+        """The batches that this worker has got after its own in the last epoch, on the final weights."""
+        self._counts_steps = False
+        """Whether the script reads `step_number` after its steps. It then needs one at which that is the total."""
         self._has_batches = self._is_pass_open = self._is_enumerated = self._stops_by_itself = False
         """The last two say that the script uses `Learner.enumerate`, and that it reads no further than `len`."""
         self.stated_accumulation = loader.accumulation
@@ -238,7 +240,7 @@ class EpochLoop(RunLoop):
         if not self._has_batches:
             return False
         if not self._await_batch():
-            if self._count and self._is_last_sweep and self.needs_last_pass(self._num_last_passes):
+            if self._count and self._is_last_sweep and self._needs_further_batch():
                 self.begin_last_pass()
                 self._count, self._num_last_passes = self._count + 1, self._num_last_passes + 1
                 return True
@@ -260,6 +262,10 @@ class EpochLoop(RunLoop):
             self.rates.move_timm(self.step_number, is_of_earlier_epoch=self._batch.sweep < self._sweep)
         self._move_schedulers()
         return True
+
+    def _needs_further_batch(self) -> bool:
+        is_counting = self.holds_final and self.engine.session.call("counter", any, lambda: self._counts_steps)
+        return self.needs_last_pass(self._num_last_passes, is_wanted=is_counting)
 
     def _begin_spare_pass(self) -> None:
         """Let the script train on a batch that another worker has, and undo that."""
@@ -306,6 +312,7 @@ class EpochLoop(RunLoop):
         self._show_length(self._count)
         if self._num_last_passes:
             self.share_constraints()
+            self._frozen.close()
         if self.holds_final:  # the script may take another step, for leftover gradients
             self._guards.enter_context(undone_steps(self.engine.options.optimizers))
         self.end_batches()
@@ -336,7 +343,8 @@ class EpochLoop(RunLoop):
     def step_number(self) -> int:
         total = (self.length.numbers.stop - self._origin) * self._steps_per_epoch
         if self.holds_final:
-            return total
+            return total - bool(self._num_last_passes and self._has_batches and not self.passes.has_stepped)
+        self._counts_steps |= self._is_pass_open and self.passes.has_stepped
         return min(total - 1, self._step_at(self._position - self._origin) + self.passes.has_stepped)
 
     @property

@@ -294,10 +294,10 @@ class RunLoop(ABC):
         is_known = self._has_seen_constraints or self.engine.view.has_constraints
         return self.holds_final and is_known and not self._has_shared_constraints
 
-    def needs_last_pass(self, num_done: int) -> bool:
-        """Return whether the constraints need another last pass after so many. They follow an optimizer step."""
+    def needs_last_pass(self, num_done: int, *, is_wanted: bool = False) -> bool:
+        """Return whether the constraints, or else the caller, need another last pass to reach an optimizer step."""
         has_stepped = num_done and self.passes.has_stepped
-        return self.has_constraints and not has_stepped and num_done < self.passes.accumulation
+        return (self.has_constraints or is_wanted) and not has_stepped and num_done < self.passes.accumulation
 
     def share_constraints(self) -> None:
         """Make the result of one worker's last pass the model of the run and of all workers, if it has constraints."""
