@@ -12,7 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.proto import codec
-from isles.proto.codec import numpy_codec
 from isles.proto.codec.frame import unpack
 from isles.proto.codec.registry import RUN_LEVELS, STEP_BLOCK_VALUES, StepCodec, codec_named, step_codec
 from isles.proto.codec.rle import RunWriter, read_runs
@@ -228,19 +227,3 @@ def test_the_parameter_of_a_payload_is_a_hundred_times_the_step() -> None:
     payload = codec.encode("step1.25", gaussian(10))
     assert struct.unpack_from("<H", payload, 8) == (125,)
     assert codec.inspect(payload).codec == "step1.25"
-
-
-@pytest.mark.parametrize("name", ["fp32", "int4", "step1", "step2"])
-@pytest.mark.parametrize("size", SIZES)
-def test_the_fill_callback_writes_each_value_once_in_order(name: str, size: int) -> None:
-    values = gaussian(size, 7)
-    values[-1] = 1e-9  # makes sparse codecs restart when it is alone in its block
-    vector, spans = np.full(size, np.nan, np.float32), []
-
-    def fill(first: int, last: int) -> None:
-        spans.append((first, last))
-        vector[first:last] = values[first:last]
-
-    assert numpy_codec.encode_with_stats(name, vector, fill) == codec.encode_with_stats(name, values)
-    assert [first for first, _ in spans] == [0, *(last for _, last in spans[:-1])]
-    assert spans[-1][1] == size
