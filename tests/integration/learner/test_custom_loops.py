@@ -45,7 +45,7 @@ def test_interrupted_step_blocks_further_steps_and_checkpoints(
     def continue_after_error() -> None:
         with toy:
             toy.train_until(lambda: toy.version >= 1)
-            raise_once(monkeypatch, toy.learner.engine.parts.executor.flat, "subtract", error)
+            raise_once(monkeypatch, toy.learner.engine.parts.executor.deltas.parts, "follow", error)
             with pytest.raises(type(error)):
                 toy.train_until(lambda: False)
             with pytest.raises(UsageError, match="interrupted halfway"):
