@@ -20,6 +20,7 @@ import itertools, os, signal, sys
 from pathlib import Path
 from isles.proto.runtime import staging
 
+open(os.devnull, "w").close()  # a first write imports modules, whose reads are no steps
 for last, folder in enumerate(map(Path, sys.argv[1:])):
     if not os.fork():
         steps = itertools.count()
