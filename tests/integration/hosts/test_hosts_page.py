@@ -44,6 +44,7 @@ def test_the_page_shows_the_workers_of_all_hosts_and_the_error_that_failed_them(
             page.find(f'[data-learner="{name}"]', "training")
         page.find("#working", "2 of 2in 2 regions")
         page.find_calm_start()
+        page.find("#loss-charts :is(.js-line, .point)")  # on a busy machine, the first chart stalls the page
 
         fault.write_text("crash")
         up.communicate(timeout=WAIT_SECONDS)
