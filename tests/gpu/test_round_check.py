@@ -56,15 +56,15 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("spoil", FAULTS)
-def test_a_faulty_card_trains_with_the_rounds_on_the_host_and_says_why(spoil, make_cluster, monkeypatch):  # noqa: F811
+@pytest.mark.parametrize("inject_fault", FAULTS)
+def test_a_faulty_gpu_falls_back_to_blocking_and_logs_why(inject_fault, make_cluster, monkeypatch):  # noqa: F811
     settings = {"is_deterministic": True, "codec_up": "step1.5", "codec_down": "step1.5"}
     expected, _ = train(make_cluster(**settings), "cpu")
-    spoil(monkeypatch)
+    inject_fault(monkeypatch)
     found, log = train(make_cluster(**settings), "cuda")
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     (warning,) = (fields for _, event, fields in log.records if event == "device.blocking")
-    assert FAULTS[spoil] in warning["text"]
+    assert FAULTS[inject_fault] in warning["text"]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64], ids=str)

@@ -1,4 +1,4 @@
-"""A script on `cuda:1` that never calls `set_device` leaves GPU 0 alone, which may be full or somebody else's."""
+"""A script on `cuda:1` that never calls `set_device` makes no CUDA call on GPU 0, which may be full or in use."""
 
 from unittest.mock import Mock
 

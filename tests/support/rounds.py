@@ -97,7 +97,7 @@ class Worker:
 
 
 class PlainDeltas:
-    """What `Deltas` must compute: `PendingDelta` on whole vectors."""
+    """The reference implementation of `Deltas`: `PendingDelta` on whole vectors."""
 
     def __init__(self, flat, sync):
         self.flat, self.sync, self.pending = flat, sync, {}

@@ -1,4 +1,4 @@
-"""What a run cannot make right is refused before the training, unless an earlier release began the run."""
+"""Scripts that would give wrong results are refused before training. Runs of earlier releases still resume."""
 
 from functools import partial
 from importlib.util import module_from_spec, spec_from_file_location
