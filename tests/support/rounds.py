@@ -34,11 +34,11 @@ def host_deltas(flat, sync):
     return Deltas(flat, sync, Parts.alone(flat, sync, HOST))
 
 
-def unmerged_after_following(harness):
-    """Let a model of zeros follow the newest version of fragment 0, and return its delta."""
+def weights_after_following(harness):
+    """Let a model of zeros follow the newest version of fragment 0, and return its weights."""
     harness.flat.scatter(0, torch.zeros(harness.flat.num_values[0]))
     harness.deltas.follow(0, is_own=True)
-    return harness.deltas.snapshots()[0].contribution(harness.flat.gather(0))
+    return harness.flat.gather(0)
 
 
 class Worker:

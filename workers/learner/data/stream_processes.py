@@ -36,7 +36,7 @@ type _Request = dict[_Opening, int]
 
 @dataclass
 class _Buffer:
-    """What was read from a file."""
+    """The examples that were read ahead from one file."""
 
     examples: deque[tuple[Any, float]] = field(default_factory=deque)
     last_cost: float | None = None

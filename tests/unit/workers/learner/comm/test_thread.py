@@ -58,7 +58,7 @@ from isles.workers.learner.sync.events import (
     SyncRequested,
     VersionArrived,
 )
-from support.rounds import unmerged_after_following
+from support.rounds import weights_after_following
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")
@@ -228,7 +228,7 @@ def test_rejection_status_is_fetched_until_delivered(harness: Any) -> None:
 
 
 def deliver_own_version(harness: Any, meanwhile: Callable[[], None] = lambda: None) -> torch.Tensor:
-    """Deliver version 4, which merges this learner's contribution. Return the delta of an all-zero model."""
+    """Deliver version 4, which merges this learner's contribution. Return the new weights of an all-zero model."""
     harness.submit(CommThread.fetch_version, 0)
     (ask,) = harness.connection.take(AskVersion)
     meanwhile()
@@ -241,21 +241,21 @@ def deliver_own_version(harness: Any, meanwhile: Callable[[], None] = lambda: No
     harness.comm_thread._handle(Fetched(blob, bytearray(update)))
     assert harness.comm_thread.mailbox.take() == [VersionArrived(0, 4, row)]
     assert torch.equal(harness.deltas.held[0].values, values)
-    return unmerged_after_following(harness)
+    return weights_after_following(harness)
 
 
 def test_merged_contribution_is_subtracted_from_the_delta(make_harness: Any) -> None:
     count = make_harness().flat.num_values[0]
     payload = encode("int8", torch.linspace(0.5, 1.0, count))
-    found = deliver_own_version(make_harness(payloads={ID: payload}))
-    torch.testing.assert_close(found, -decode(payload, num_values=count))
+    found = deliver_own_version(harness := make_harness(payloads={ID: payload}))
+    assert torch.equal(found, harness.deltas.held[0].values + decode(payload, num_values=count))
 
 
 def test_contribution_dropped_during_a_build_is_not_subtracted(make_harness: Any) -> None:
     count = make_harness().flat.num_values[0]
     harness = make_harness(payloads={ID: encode("int8", torch.ones(count))})
-    delta = deliver_own_version(harness, lambda: harness.comm_thread.drop_payload(ID))
-    assert torch.equal(delta, torch.zeros(count))
+    found = deliver_own_version(harness, lambda: harness.comm_thread.drop_payload(ID))
+    assert torch.equal(found, harness.deltas.held[0].values)
 
 
 # ---------------------------------------------------------------------------------------------------- pushed versions
@@ -281,7 +281,8 @@ def test_a_pushed_version_is_applied_without_any_request(make_harness):
     assert (harness.connection.asked, harness.connection.fetched) == ([], [])
     assert harness.comm_thread.mailbox.take() == [VersionArrived(0, 4, MERGED, 0, 24, is_whitened=True)]
     assert harness.comm_thread.decay_lengthening == 3.0
-    torch.testing.assert_close(unmerged_after_following(harness), -decode(payload, num_values=count))
+    expected = harness.deltas.held[0].values + decode(payload, num_values=count)
+    assert torch.equal(weights_after_following(harness), expected)
 
 
 def test_a_poll_asks_for_nothing_that_is_being_pushed(harness):

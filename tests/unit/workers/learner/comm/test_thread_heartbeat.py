@@ -44,7 +44,7 @@ from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.events import PayloadEncoded, SubmitDelta, VersionArrived
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
-from support.rounds import host_deltas, unmerged_after_following
+from support.rounds import host_deltas, weights_after_following
 from support.wait import WAIT_SECONDS, until
 
 NUM_HEARTBEATS = 5
@@ -219,7 +219,7 @@ def test_heartbeats_continue_while_a_version_is_built_and_subtracted(harness: Ha
     harness.serve(has_arrived)
     assert arrivals == [VersionArrived(0, 1, Row(id=ID, state="merged", settled_in=1))]
     merged = decode(harness.payload, num_values=harness.count)
-    torch.testing.assert_close(unmerged_after_following(harness), -merged)
+    assert torch.equal(weights_after_following(harness), harness.deltas.held[0].values + merged)
 
 
 def test_notifications_during_encoding_are_handled_afterwards_in_order(harness: Harness) -> None:
